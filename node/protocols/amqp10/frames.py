@@ -60,10 +60,6 @@ _WHOLE_FLOW = re.compile(
     % (_OPTIONAL_UINT, _OPTIONAL_FLAG, _OPTIONAL_FLAG),
     re.DOTALL,
 ).fullmatch  # fmt: skip
-# Seven numbers are followed by `available`, `drain`, `echo` and null properties. These groups
-# match those four fields, and the values of the first three unless they are null or false.
-_FLOW_OPTIONAL_FIELDS = 9, 11, 13, 15
-_FLOW_OPTIONAL_VALUES = 10, 12, 14
 # By a list's format code, the bytes of a performative that precede those counted in its size.
 # That code is `body[3]`, after the descriptor.
 _LIST_HEAD_BYTES = {0xC0: 5, 0xD0: 8}
@@ -158,11 +154,11 @@ def quick_flow(body: bytes) -> p.Flow | None:
     if len(body) != _LIST_HEAD_BYTES[body[3]] + size_and_count[0]:
         return None
     # Four optional fields follow the seven numbers. Only trailing ones may be missing.
-    optional = match.group(*_FLOW_OPTIONAL_FIELDS)
+    optional = match.group(9, 11, 13, 15)  # `available`, `drain`, `echo` and null properties
     optional_count = size_and_count[-1] - 7
     if optional_count != 4 - optional.count(None) or None in optional[:optional_count]:
         return None
-    available, drain, echo = match.group(*_FLOW_OPTIONAL_VALUES)
+    available, drain, echo = match.group(10, 12, 14)  # their values, or None if null or false
     return p.Flow(
         next_incoming_id=_number(numbers[0]),
         incoming_window=_number(numbers[1]),

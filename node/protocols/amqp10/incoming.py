@@ -272,7 +272,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
     # --- outcomes
 
     def settle(self, deliveries: Sequence[int], state: p.DeliveryState) -> None:
-        """Sends the outcome of deliveries. A rejection that the client cannot get fails the link."""
+        """Sends the outcome of deliveries. A rejection that cannot be sent fails the link."""
         if self.phase is LinkPhase.ENDED:
             return
         outcome = state.outcome if isinstance(state, p.TransactionalState) else state
@@ -284,18 +284,12 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
                 return
         if has_presettled:
             deliveries = [delivery for delivery in deliveries if delivery != PRESETTLED]
-        if self._second_mode_deliveries:
-            unsettled = [
-                delivery
-                for delivery in dict.fromkeys(deliveries)
-                if delivery in self._second_mode_deliveries
-            ]
-            deliveries = [
-                delivery for delivery in deliveries if delivery not in self._second_mode_deliveries
-            ]
-            self._second_mode_tags.difference_update(
-                [self._second_mode_deliveries.pop(delivery) for delivery in unsettled]
-            )
+        if second_mode := self._second_mode_deliveries:
+            distinct = dict.fromkeys(deliveries)
+            unsettled = [delivery for delivery in distinct if delivery in second_mode]
+            deliveries = [delivery for delivery in deliveries if delivery not in second_mode]
+            answered_tags = [second_mode.pop(delivery) for delivery in unsettled]
+            self._second_mode_tags.difference_update(answered_tags)
             for body in dispositions(p.RECEIVER, unsettled, False, state):
                 self._wire.send(body)
         for body in dispositions(p.RECEIVER, deliveries, True, state):

@@ -76,6 +76,7 @@ class LinkEndpoint(ABC, Generic[T]):
         self._wire = wire
         self._host = wire.host
         self._delivery_count = 0
+        # `open` completes this, so a link that ends while attaching can wait for its terminus.
         self._has_terminus: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._ending: asyncio.Task[None] | None = None
 

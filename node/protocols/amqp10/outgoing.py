@@ -194,7 +194,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._send_flow(drain=is_drained, properties=properties or {})
 
     def _answer_flow(self) -> None:
-        """Restarts `_send_owed_flow`, because a running one may rely on counts from before the request."""
+        """Restarts `_flow_task`, as a running one may rely on counts from before the request."""
         if self._flow_task is not None:
             self._flow_task.cancel()
         if self.phase is ATTACHED:
@@ -318,7 +318,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         self._confirming = None
 
     async def _wind_down(self) -> None:
-        """Stops the terminus, gives each unsettled delivery an outcome, and awaits confirmations."""
+        """Stops the terminus, concludes the unsettled deliveries, and awaits confirmations."""
         if self._flow_task is not None:
             self._flow_task.cancel()
         self._note(await self._host.closing_step(self.terminus.stop))

@@ -76,7 +76,7 @@ class ExchangeTarget(TargetTerminus):
         self.publisher.on_answers = self._answer
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
-        """Takes a message. Returns an awaitable if it is large, or must wait for room or its route."""
+        """Takes a message. Returns an awaitable if it must wait for a turn, room or its route."""
         within = None if transaction is None else transaction_of(self._link.peer, transaction)
         value = None
         if self._last_parsed is not None:

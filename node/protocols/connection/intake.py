@@ -151,7 +151,7 @@ class Intake:
         self._budget.receiving.hold(self, 0)
 
     def detach(self) -> None:
-        """Drops the reference to a connection that has ended. Late calls then have no effect on it."""
+        """Drops the reference to a connection that has ended, so late calls cannot reach it."""
         self._connection = RELEASED
 
     def abort(self, why: str) -> None:

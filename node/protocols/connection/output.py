@@ -170,7 +170,7 @@ class Output:
             self._report(self._reported_bytes + size)
 
     def flush(self) -> None:
-        """Writes the collected frames, and resumes deliveries unless something still blocks them."""
+        """Writes the collected frames, and resumes deliveries unless they are still blocked."""
         self._charged_bytes = 0
         frames = self._frames
         size = self._frames_bytes

@@ -1,4 +1,8 @@
-"""Serves ReceiveMessage."""
+"""Serves ReceiveMessage with a pull, whose lease is SQS's visibility timeout.
+
+The records are converted by generators (`Steps`), so that large messages do not block the event
+loop. `pass_over(size)` lets other work run before a pass over that many bytes.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ class MessageReceiver(QueueOperations):
         self._expanding = asyncio.Semaphore(EXPANDING_MAX)
 
     def start_draining(self) -> None:
+        """Ends the long polls with an empty answer, and lets no new one wait."""
         self._is_draining = True
         for poll in self._long_polls:
             if not poll.expired():
@@ -57,7 +62,7 @@ class MessageReceiver(QueueOperations):
             return {}
         if sum(len(delivery.batch) for delivery in response.deliveries) > _LARGE_BYTES:
             await self._expanding.acquire()
-            call.on_end = self._expanding.release
+            call.on_end = self._expanding.release  # The slot is held until the call has ended.
             await asyncio.sleep(0)  # The pull has just copied the batches several times.
         return {"Messages": await self._api.work.run(self._messages(response, queue, call))}
 
@@ -181,12 +186,13 @@ def _message(stored: StoredMessage, receipt: str, wanted: NameFilter) -> Steps[P
         yield from pass_over(size)
         result["MD5OfMessageAttributes"] = md5_of_attributes(attributes)
         yield from pass_over(size)
-        result["MessageAttributes"] = shown = {}
+        wire_attributes: Parameters = {}
+        result["MessageAttributes"] = wire_attributes
         for name, attribute in attributes.items():
             if len(attribute.value) > STEP_BYTES and attribute.is_binary:
                 text = yield from messages.base64_text(attribute.value)
-                shown[name] = {"BinaryValue": text, "DataType": attribute.data_type}
+                wire_attributes[name] = {"BinaryValue": text, "DataType": attribute.data_type}
             else:
-                shown[name] = attribute.on_wire()
+                wire_attributes[name] = attribute.on_wire()
     yield from pass_over(len(message.body))  # The response is rendered next.
     return result

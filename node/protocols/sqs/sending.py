@@ -58,6 +58,7 @@ class MessageSender(QueueOperations):
 
     async def send_message(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
+        # A single message gets a different error code for this than a batch does.
         if queue.is_fifo and "MessageGroupId" not in call.parameters:
             raise missing("MessageGroupId")
         _check_queue_type(call.parameters, queue)
@@ -67,33 +68,34 @@ class MessageSender(QueueOperations):
         return single_result(await self._publish([outgoing], queue, call))
 
     async def send_message_batch(self, call: SqsCall) -> Parameters:
+        """Stores the valid entries. An invalid one gets its error at its place in the result."""
         queue = await self._resolver.queue_of(call)
         entries = entries_of(call.parameters, "SendMessageBatch")
         prepared: list[_Outgoing | SqsError] = []
-        total = 0
+        total_bytes = 0
         for entry in entries:
             _check_queue_type(entry, queue)
             try:
                 outgoing = self._prepare(entry, queue, call)
-                total += outgoing.size
+                total_bytes += outgoing.size
                 if outgoing.size > queue.message_bytes_max:
                     raise invalid(f"One or more parameters cannot be validated. {_too_long(queue)}")
                 prepared.append(outgoing)
             except SqsError as error:
                 prepared.append(error.with_traceback(None))
-        if total > MESSAGE_BYTES_MAX:
+        if total_bytes > MESSAGE_BYTES_MAX:
             raise SqsError(
                 "BatchRequestTooLong",
                 f"Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes."
-                f" You have sent {total} bytes.",
+                f" You have sent {total_bytes} bytes.",
             )
-        valid = [one for one in prepared if not isinstance(one, SqsError)]
+        valid = [item for item in prepared if not isinstance(item, SqsError)]
         stored = iter(await self._publish(valid, queue, call) if valid else ())
-        results = [one if isinstance(one, SqsError) else next(stored) for one in prepared]
+        results = [item if isinstance(item, SqsError) else next(stored) for item in prepared]
         return batch_result(entries, results)
 
     def _prepare(self, entry: Parameters, queue: SqsQueue, call: SqsCall) -> _Outgoing:
-        """Raises SqsError for what fails only this entry of a batch."""
+        """Builds a message's record and id. Raises SqsError, which fails only this entry."""
         message, result = parse_message(entry)
         delay_s = integer(entry, "DelaySeconds", 0, DELAY_S_MAX, queue.delay_s)
         if not message.trace_header and call.request.trace_header:

@@ -1,6 +1,10 @@
 """Serves DeleteMessage, ChangeMessageVisibility and their batch forms.
 
 A receipt handle is the receipt of a pull, which names its lease to every node.
+
+A deletion acknowledges the lease, and a change of visibility extends it. Each entry is first
+checked, which gives its handle or settlement, or an `SqsError`. Only the valid entries go to the
+broker, and their outcomes are merged with the errors in the original order.
 """
 
 from __future__ import annotations
@@ -70,11 +74,13 @@ class MessageSettler(QueueOperations):
         self, entries: Sequence[Parameters], queue: SqsQueue, call: SqsCall
     ) -> list[EntryResult]:
         checked = [_extension_of(entry, queue) for entry in entries]
-        settlements = [one for one in checked if not isinstance(one, SqsError)]
+        settlements = [extension for extension in checked if not isinstance(extension, SqsError)]
         outcomes = iter(await self._settle(settlements, queue, call))
         return [
-            one if isinstance(one, SqsError) else _extension_result(one, next(outcomes))
-            for one in checked
+            extension
+            if isinstance(extension, SqsError)
+            else _extension_result(extension, next(outcomes))
+            for extension in checked
         ]
 
     async def _settle(

@@ -2,6 +2,9 @@
 
 A consumer with a pattern or a composite destination reads several queues or topics. The `Feed` of
 each converts its records to messages, and skips expired ones and those that `noLocal` excludes.
+
+Messages flow from the queue's *source* through the `Feed` to the subscription (`FeedSink`), and on
+to the `Receiver` of the *adapter*, which is the code for OpenWire, STOMP or AMQP 1.0.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class SubscribeOptions:
 
 
 class Receiver(Protocol):
-    """Represents a consumer in its adapter. Its methods must not call the model back."""
+    """Represents a consumer in its adapter. Its methods must not call back into this package."""
 
     def room(self) -> int:
         """Returns how many messages it accepts now, which is 0 while its socket is full.
@@ -116,9 +119,11 @@ class FeedOrigin(NamedTuple):
 
 
 class Feed:
-    """Implements `PushReceiver`, and outlives its consumption while messages are unsettled.
+    """The `PushReceiver` of one queue or topic.
 
-    Unless its queue `keeps_rejected` messages, a rejection asks it to use ActiveMQ.DLQ.
+    It delivers from `attached` until `stop` or `cancelled`. Its `source` remains afterwards, so
+    that delivered messages can still be settled. Its creator replaces the public callbacks that
+    apply.
     """
 
     source: SettlingSource
@@ -128,9 +133,10 @@ class Feed:
         self.priority = sink.options.priority
         self.is_auto_ack = sink.options.is_auto_ack
         self.room = sink.room
-        # Policies can change the answers of these two at any time.
+        # These two are functions, because a policy can change them at any time.
+        # Unless the queue keeps rejected messages itself, a rejection asks for ActiveMQ.DLQ.
         self.keeps_rejected: Callable[[], bool] = lambda: True
-        self.ack_timeout_ms: Callable[[], int] = lambda: 0
+        self.ack_timeout_ms: Callable[[], int] = lambda: 0  # 0 is no timeout.
         # Set for browsers and temporary queues, whose sources may yield expired messages.
         self.checks_expiry = False
         self.held = 0  # the messages that it has delivered and that are not settled yet
@@ -163,7 +169,7 @@ class Feed:
             consumption.cancel()
 
     def deliver(self, sourced: SourcedMessage) -> None:
-        record, count, receipt = sourced
+        record, delivery_count, receipt = sourced
         message = message_of(record, self.origin.destination)
         message.record = record
         if not message.message_id:
@@ -180,7 +186,7 @@ class Feed:
         if not self.is_auto_ack:
             self.held += 1
         delivered = Delivered(self, receipt, message.message_id)
-        self._sink.accept(message, delivered, count - 1)
+        self._sink.accept(message, delivered, delivery_count - 1)
 
     def cancelled(self, why: RequestRefused) -> None:
         self._consumption = None
@@ -193,6 +199,7 @@ class Feed:
             self._skipped.append((receipt, has_expired))
 
     def _settle_skipped(self) -> None:
+        """Acknowledges the connection's own messages, and discards the expired ones."""
         skipped, self._skipped = self._skipped, []
         if own := [receipt for receipt, has_expired in skipped if not has_expired]:
             self.source.settle(own, Disposition.ACKNOWLEDGE)

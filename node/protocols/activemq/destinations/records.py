@@ -1,4 +1,8 @@
-"""Converts between messages and the records that all protocols share."""
+"""Converts between messages and the records that all protocols share.
+
+The body becomes the record's value. The standard JMS headers and the properties are stored as
+`JmsFields`, which selectors also read. Everything else is stored as `_Details`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,9 @@ REPORT_TYPE = "Advisory"  # of the messages that describe a job to a browsing cl
 TEXT_TYPES = ("text/", "application/json", "application/xml")
 
 _BODY_TYPES = {kind.value: kind for kind in BodyType}
-_PLAIN = {kind: bytes([kind]) for kind in BodyType}  # `_Details` with nothing but a body type
+_PLAIN_DETAILS = {
+    kind: bytes([kind]) for kind in BodyType
+}  # `_Details` with nothing but a body type
 # The protocol data of an SQS message, or of an AMQP 1.0 string, begins like this.
 _TEXT_DATA = (WireProtocol.SQS.value, *(stored.PROTOCOL + form for form in stored.TEXT_FORMS))
 _TEMPORARY_PREFIX = "temp-queue://"
@@ -68,14 +74,14 @@ def record_of(message: Message, destination: Destination) -> Record:
     if properties:
         nested = [name for name, value in properties.items() if type(value) is Nested]
     original = message.original_destination
-    if destination != message.destination:
+    if destination != message.destination:  # It was sent to a composite, for example.
         original = message.destination
     reply_to = message.reply_to
-    data = _PLAIN[message.body_type]
+    details = _PLAIN_DETAILS[message.body_type]
     if nested or original or message.extra or message.expires_at_ms or message.user_id is not None:
-        listed = [message.user_id, str(original or ""), message.expires_at_ms, nested]
-        text = json.dumps(listed).encode()
-        data += len(text).to_bytes(4) + text + message.extra
+        json_fields = [message.user_id, str(original or ""), message.expires_at_ms, nested]
+        text = json.dumps(json_fields).encode()
+        details += len(text).to_bytes(4) + text + message.extra
     fields = JmsFields(
         message.message_id or None,
         message.correlation_id,
@@ -89,7 +95,7 @@ def record_of(message: Message, destination: Destination) -> Record:
         message.timestamp_ms,
         message.expires_at_ms,
         properties,
-        data,
+        details,
     )
     record = Record(value=message.body)
     try:
@@ -117,9 +123,12 @@ def message_of(record: Record, destination: Destination, *, is_due: bool = True)
     The id is empty unless the record has one. A scheduled message that `is_due` loses its timing.
     """
     fields = read_fields(record)
-    data = fields.adapter_data
+    encoded_details = fields.adapter_data
     properties = fields.properties
-    details = (_cached_details if len(data) <= _CACHED_BYTES_MAX else _parsed_details)(data)
+    parse_details = (
+        _cached_details if len(encoded_details) <= _CACHED_BYTES_MAX else _parsed_details
+    )
+    details = parse_details(encoded_details)
     body = record.value
     message = Message(
         destination,
@@ -137,7 +146,7 @@ def message_of(record: Record, destination: Destination, *, is_due: bool = True)
         fields.group_id,
         fields.group_sequence,
         details.user_id,
-        None,
+        None,  # The original destination is set below.
         details.extra,
     )
     if fields.destination and fields.destination != _uri(destination):

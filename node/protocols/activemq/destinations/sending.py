@@ -1,6 +1,9 @@
 """Encodes the messages of one connection, and passes them to its publisher or a transaction.
 
 A message has one *copy* for each queue or topic that its destination stands for.
+
+A copy becomes a record for the publisher or, if the message asks for later delivery, possibly a
+schedule. A delayed record may first wait in a *holding queue*; see `scheduling`.
 """
 
 from __future__ import annotations
@@ -50,8 +53,8 @@ class Send(NamedTuple):
 
     message: Message
     done: SendListener
-    within: Transaction | None = None
-    is_repeatable: bool = False
+    within: Transaction | None = None  # the transaction that it belongs to
+    is_repeatable: bool = False  # The client may send it again, so duplicates are detected.
 
     def fail(self, error: DestinationError) -> None:
         if self.within is not None:  # Clients do not wait for such sends, so the commit reports it.
@@ -82,8 +85,9 @@ class Sender:
     """
 
     def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
-        self.progress = Progress()  # The publisher's replaces it, once that is open.
-        self.used = UsedQueues()
+        # Tracks the messages that are being stored. It is a placeholder until the publisher opens.
+        self.progress = Progress()
+        self.used = UsedQueues()  # the destinations that `_admit_first_use` need not check again
         self._parts = parts
         self._targets = targets
         self._context = parts.new_context()
@@ -99,7 +103,7 @@ class Sender:
         try:
             copies = self._targets.known(message.destination, self._context)
         except (DestinationError, RequestRefused):
-            copies = None
+            copies = None  # The slow path tries again, and reports the error.
         if not copies or not all(publisher.may_send(copy.target.route) for copy in copies):
             return self._send_slowly(send)
         if message.properties and is_scheduled(message) and lacks_holding_queue(message, copies):
@@ -178,15 +182,19 @@ class Sender:
     def _accept(
         self, send: Send, copies: tuple[Copy, ...], indexes: range | None = None
     ) -> Awaitable[None] | None:
-        """Encodes the copies, or only those at `indexes`, and stores, buffers or schedules them."""
+        """Encodes the copies, or only those at `indexes`, and stores, buffers or schedules them.
+
+        A new message comes without `indexes`. If its copies are too much work for one turn of the
+        event loop, `_accept_in_turns` calls this again for one range of them at a time.
+        """
         message, done, within, is_repeatable = send
         if indexes is None:
             if message.destination not in self.used and not self._admit_first_use(send, copies):
                 return None
             if len(copies) > 1:
-                at_once = _copies_per_turn(message)
-                if at_once < len(copies):
-                    return self._accept_in_turns(send, copies, at_once)
+                per_turn = _copies_per_turn(message)
+                if per_turn < len(copies):
+                    return self._accept_in_turns(send, copies, per_turn)
             indexes = range(len(copies))
         # A repeated transaction is a new attempt, so its messages must not count as duplicates.
         dedup_id = short_id(message.message_id) if is_repeatable and within is None else ""
@@ -220,15 +228,15 @@ class Sender:
         self.used.add(send.message.destination)
         return True
 
-    async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], at_once: int) -> None:
+    async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], per_turn: int) -> None:
         """Encodes further copies only when the earlier ones are stored, which bounds the memory."""
-        starts = range(0, len(copies), at_once)
+        starts = range(0, len(copies), per_turn)
         send = send._replace(done=_AllCopies(len(starts), send.done))
         for start in starts:
             await asyncio.sleep(0)
             if start:
                 await self.progress.wait()
-            indexes = range(start, min(start + at_once, len(copies)))
+            indexes = range(start, min(start + per_turn, len(copies)))
             waiting = self._accept(send, copies, indexes)
             if waiting is not None:
                 await waiting
@@ -252,12 +260,12 @@ def _answer(listeners: list[SendListener], refusals: list[RequestRefused | None]
 
 
 def _copies_per_turn(message: Message) -> int:
-    values = (
+    pairs = (
         *message.properties.items(),
         (message.correlation_id, message.type),
         (message.group_id, message.user_id),
     )
-    size = sum(len(one) for pair in values for one in pair if isinstance(one, str | bytes))
+    size = sum(len(value) for pair in pairs for value in pair if isinstance(value, str | bytes))
     size += len(message.body or b"") + _COPY_BYTES + _PROPERTY_BYTES * len(message.properties)
     return max(1, _COPIED_BYTES_MAX // size)
 
@@ -271,13 +279,15 @@ def _encoded(
     is_later = is_scheduled(message)
     for index in indexes:
         copy = copies[index]
-        sent = message
+        adjusted = message
         if message.rabbitmq_expires_at_ms and copy.is_rabbitmq_queue:
-            sent = replace(message, expires_at_ms=message.rabbitmq_expires_at_ms)
+            adjusted = replace(message, expires_at_ms=message.rabbitmq_expires_at_ms)
         if message.new_queue is not None and copy.config is not None:
-            sent = with_queue_ttl(sent, message.new_queue, copy.config.declared)
+            adjusted = with_queue_ttl(adjusted, message.new_queue, copy.config.declared)
         record = (
-            scheduled_copy(sent, copy, index) if is_later else record_of(sent, copy.destination)
+            scheduled_copy(adjusted, copy, index)
+            if is_later
+            else record_of(adjusted, copy.destination)
         )
         if isinstance(record, CreateScheduleRequest):
             schedules.append(record)
@@ -285,11 +295,12 @@ def _encoded(
         if not copy.target.takes_priorities:  # Every message has one, even if its sender set none.
             record.priority = 0
         target = delay_target(record, copy) if is_later and record.delay_ms else copy.target
-        has_id = bool(dedup_id) and target.takes_dedup_ids
-        if has_id:
-            # Two members may be stored in one topic, if another protocol has created it.
+        has_dedup_id = bool(dedup_id) and target.takes_dedup_ids
+        if has_dedup_id:
+            # Two parts of a composite destination may share a topic that another protocol has
+            # created. Their copies must not count as duplicates of each other.
             record.dedup_id = (
                 short_id(f"{dedup_id}/{copy.destination}") if len(copies) > 1 else dedup_id
             )
-        routed.append(RoutedMessage(target.route, record.SerializeToString(), has_id))
+        routed.append(RoutedMessage(target.route, record.SerializeToString(), has_dedup_id))
     return routed, schedules

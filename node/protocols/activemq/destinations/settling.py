@@ -37,13 +37,17 @@ _UPGRADE_PAUSE_S = 5.0
 
 @dataclass(slots=True, eq=False)
 class _Unflushed:
-    """Collects the settlements between two flushes."""
+    """What the next flush must wait for, and the failure that it will report.
+
+    `sources` have been given settlements. `tasks` flush earlier sources, if there were too many.
+    """
 
     sources: dict[SettlingSource, None] = field(default_factory=dict)
     tasks: dict[asyncio.Task[None], None] = field(default_factory=dict)
     failure: DestinationError | None = None
 
-    def add(self, task: asyncio.Task[None] | None) -> None:
+    def add_early_flush(self, task: asyncio.Task[None] | None) -> None:
+        """None means that the task could not start, because the node is shutting down."""
         if task is None:
             self.note_loss()
         else:
@@ -64,66 +68,70 @@ class Settlements:
 
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
-        self._round: _Unflushed | None = None  # the settlements since the last flush
-        self._flushes = Progress()
+        self._unflushed: _Unflushed | None = None  # the settlements since the last flush
+        self._flushes = Progress()  # Each flush also waits for those that began before it.
 
     def settle(self, taken: Tagged[Delivered], disposition: Disposition, cause: str = "") -> None:
         by_feed: dict[Feed, list[Delivered]] = by_consumer(taken)
         for feed, deliveries in by_feed.items():
             feed.held -= len(deliveries)
-            current = self.touch(feed.source)
+            unflushed = self.touch(feed.source)
             receipts = list(map(receipt_of, deliveries))
             is_dead_letter = disposition is Disposition.REJECT and cause != DISCARDED_EXPIRED
             if is_dead_letter and not feed.can_reject():
                 self._parts.start(_return_later(feed.source, receipts), "rejections")
                 continue
-            # A lost lease has the effect of a release, which therefore cannot fail.
+            # A message whose lease is lost returns to its queue anyway, so a requeue cannot fail.
             is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
-            on_lost = current.note_loss if is_final else None
+            on_lost = unflushed.note_loss if is_final else None
             feed.source.settle(receipts, disposition, reason=cause, on_lost=on_lost)
 
     def touch(self, source: SettlingSource) -> _Unflushed:
         """Makes the next flush include the source."""
-        if (current := self._round) is None:
-            current = self._round = _Unflushed()
-        current.sources[source] = None
-        if len(current.sources) > _SOURCES_MAX:
-            sources = current.sources
-            current.sources = {source: None}
-            current.add(self._parts.start(self._flush_sources(sources, current), "settlements"))
-        return current
+        if (unflushed := self._unflushed) is None:
+            unflushed = self._unflushed = _Unflushed()
+        unflushed.sources[source] = None
+        if len(unflushed.sources) > _SOURCES_MAX:
+            sources = unflushed.sources
+            unflushed.sources = {source: None}
+            task = self._parts.start(self._flush_sources(sources, unflushed), "settlements")
+            unflushed.add_early_flush(task)
+        return unflushed
 
     def flush(self) -> Awaitable[DestinationError | None] | None:
-        """Returns an awaitable for the failure of any settlement since the last call."""
-        earlier = self._flushes.so_far()
-        current, self._round = self._round, None
-        if current is None:
-            return earlier
-        task = self._parts.start(self._finish(current, earlier), "settlements")
+        """Returns an awaitable for all settlements so far, or None if there is nothing to wait for.
+
+        Its result is the failure of a settlement since the last call, if any.
+        """
+        earlier_flushes = self._flushes.so_far()
+        unflushed, self._unflushed = self._unflushed, None
+        if unflushed is None:
+            return earlier_flushes
+        task = self._parts.start(self._complete_flush(unflushed, earlier_flushes), "settlements")
         if task is None:
             raise DestinationError(Problem.UNAVAILABLE, "the node is shutting down")
         number = self._flushes.begin()
         task.add_done_callback(lambda _: self._flushes.end(number))
         return asyncio.shield(task)
 
-    async def _finish(
-        self, current: _Unflushed, earlier: Awaitable[None] | None
+    async def _complete_flush(
+        self, unflushed: _Unflushed, earlier_flushes: Awaitable[None] | None
     ) -> DestinationError | None:
-        if current.tasks:
-            await asyncio.wait(list(current.tasks))
-        await self._flush_sources(current.sources, current)
-        if earlier is not None:
-            await earlier
-        return current.failure
+        if unflushed.tasks:
+            await asyncio.wait(list(unflushed.tasks))
+        await self._flush_sources(unflushed.sources, unflushed)
+        if earlier_flushes is not None:
+            await earlier_flushes
+        return unflushed.failure
 
     async def _flush_sources(
-        self, sources: dict[SettlingSource, None], current: _Unflushed
+        self, sources: dict[SettlingSource, None], unflushed: _Unflushed
     ) -> None:
         try:
             for source in sources:
                 await self._parts.retrying(partial(_flush, source))
         except RequestRefused as refused:
-            current.note_refusal(refused)
+            unflushed.note_refusal(refused)
 
 
 async def _return_later(source: SettlingSource, receipts: list[object]) -> None:
@@ -146,9 +154,10 @@ def rejections(taken: Tagged[Delivered], cause: str) -> list[Settlement[Delivere
         reason = cause if delivered.feed.keeps_rejected() else DEFAULT_TARGET_PREFIX + cause
         by_reason.setdefault(reason, []).append((tag, delivered))
     return [
-        Settlement(some, Disposition.REJECT, _fitted(reason)) for reason, some in by_reason.items()
+        Settlement(group, Disposition.REJECT, _truncated(reason))
+        for reason, group in by_reason.items()
     ]
 
 
-def _fitted(reason: str) -> str:
+def _truncated(reason: str) -> str:
     return reason.encode(errors="replace")[:CAUSE_BYTES_MAX].decode(errors="ignore")

@@ -2,6 +2,9 @@
 
 A subscription merges one `Feed` for each queue or topic that it reads, and gives each delivery a
 rising *tag*, by which the client settles it.
+
+Unacknowledged deliveries are kept in a *ledger*. *Room* is the number of further messages that the
+prefetch limit and the receiver allow. In a *pull*, a client without prefetch asks for one message.
 """
 
 from __future__ import annotations
@@ -77,9 +80,9 @@ class Subscription:
         self._is_wake_due = False
         self._wakes = 0  # rotates the order in which the feeds are woken
         # Each event is created only when its method has to wait.
-        self._start: asyncio.Event | None = None  # for `started`
-        self._delivery: asyncio.Event | None = None  # for `drain`
-        self._first_delivery: asyncio.Event | None = None  # for `start_and_await_delivery`
+        self._start_event: asyncio.Event | None = None  # for `started`
+        self._delivery_event: asyncio.Event | None = None  # for `drain`
+        self._first_delivery_event: asyncio.Event | None = None  # for `start_and_await_delivery`
 
     @property
     def unacknowledged(self) -> int:
@@ -91,10 +94,11 @@ class Subscription:
         return self._phase in (_FAILED, _CLOSED)
 
     def wake(self) -> None:
+        """Starts a new subscription, and tells the feeds that there may be room."""
         if self._phase is _NEW:
             self._phase = _RUNNING
-        if self._start is not None:
-            self._start.set()
+        if self._start_event is not None:
+            self._start_event.set()
         if len(self.feeds) == 1:
             next(iter(self.feeds.values())).wake()
         elif not self._is_wake_due:
@@ -102,6 +106,7 @@ class Subscription:
             asyncio.get_running_loop().call_soon(self._wake_all)
 
     def resume(self) -> None:
+        """Like `wake`, but does not start a new subscription."""
         if self._phase is _RUNNING:
             self.wake()
 
@@ -149,6 +154,7 @@ class Subscription:
             for settlement in settlements:
                 self.settlements.settle(*settlement)
         else:
+            # The key is the function that takes the settlements back after a rollback.
             within.settlements.setdefault(self._restore, []).extend(settlements)
         self.resume()
         return len(taken)
@@ -167,16 +173,16 @@ class Subscription:
 
         With `is_thorough`, it waits for elections, and for messages that were just requeued.
         """
-        self._delivery = delivery = self._delivery or asyncio.Event()
-        vain_waits = 0
-        while vain_waits < _DRAIN_ATTEMPTS:
+        self._delivery_event = delivery = self._delivery_event or asyncio.Event()
+        empty_waits = 0
+        while empty_waits < _DRAIN_ATTEMPTS:
             delivery.clear()
             if self.room() <= 0 or not await self._may_have_more(is_thorough):
                 return
             if self.room() <= 0:  # Messages may have arrived while the queues were asked.
                 return
             await wait_at_most(_DRAIN_S, delivery.wait())
-            vain_waits = 0 if delivery.is_set() else vain_waits + 1
+            empty_waits = 0 if delivery.is_set() else empty_waits + 1
 
     async def start_and_await_delivery(self) -> None:
         """Wakes a new subscription, and returns once it has delivered a message or its queues have
@@ -184,13 +190,13 @@ class Subscription:
         self.wake()
         if self.room() <= 0 or not any(feed.may_have_more for feed in self.feeds.values()):
             return
-        self._first_delivery = first = asyncio.Event()
+        self._first_delivery_event = first = asyncio.Event()
         if (draining := self.parts.start(self.drain(), "first delivery")) is not None:
             draining.add_done_callback(lambda _: first.set())
             try:
                 await wait_at_most(_FIRST_DELIVERY_S, first.wait())
             finally:
-                self._first_delivery = None
+                self._first_delivery_event = None
                 draining.cancel()
 
     async def withdraw(self) -> None:
@@ -213,11 +219,13 @@ class Subscription:
         self.parts.api.ack_timeouts.remove(self._ack_watch)
         while self.on_close:
             self.on_close.pop()()
-        seen = taken = self._ledger.take_all()
+        taken = self._ledger.take_all()  # in the order of the tags
+        seen = taken
         if last_seen_tag is not None:
-            seen = list(takewhile(lambda one: one[0] <= last_seen_tag, taken))
+            seen = list(takewhile(lambda tagged: tagged[0] <= last_seen_tag, taken))
+        unseen = taken[len(seen) :]
         self.settlements.settle(seen, Disposition.REQUEUE)
-        self.settlements.settle(taken[len(seen) :], Disposition.RETURN)
+        self.settlements.settle(unseen, Disposition.RETURN)
 
     def states(self) -> Iterator[ConsumerState]:
         """Describes the consumer to operators, once for each of its queues and topics."""
@@ -265,21 +273,22 @@ class Subscription:
         tag = next(self.tags)
         if not self.options.is_auto_ack:
             self._ledger.outstanding[tag] = delivered
-        if self._delivery is not None:
-            self._delivery.set()
-        if self._first_delivery is not None:
-            self._first_delivery.set()
+        if self._delivery_event is not None:
+            self._delivery_event.set()
+        if self._first_delivery_event is not None:
+            self._first_delivery_event.set()
         self.receiver.deliver(message, tag, redeliveries)
 
     def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
-        self.feeds = {key: one for key, one in self.feeds.items() if one is not feed}
+        """Drops the feed. The subscription survives only the deletion or denial of an optional one."""
+        self.feeds = {key: other for key, other in self.feeds.items() if other is not feed}
         if feed.origin.is_required or why.reason not in (*_DELETED, "PERMISSION_DENIED"):
             self.fail(error_of(why))
 
     async def started(self) -> None:
         if self._phase is not _RUNNING:
-            self._start = asyncio.Event()
-            await self._start.wait()
+            self._start_event = asyncio.Event()
+            await self._start_event.wait()
 
     def fail(self, error: DestinationError) -> None:
         """Stops deliveries. The earlier ones can still be settled."""
@@ -326,7 +335,8 @@ class Subscription:
             return await self.parts.retrying(partial(ask_after_settlements, feed))
 
         feeds = list(self.feeds.values())
-        return True in await ask_all(feeds, ask_thoroughly if is_thorough else ask)
+        answers = await ask_all(feeds, ask_thoroughly if is_thorough else ask)
+        return True in answers  # `any` would count a refusal as true.
 
     def _restore(self, held: Held) -> None:
         """Makes the messages of a rolled-back transaction unacknowledged again."""

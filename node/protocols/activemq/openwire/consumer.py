@@ -31,7 +31,12 @@ _PULL_S_MAX = 365 * 86_400.0
 
 
 class WireConsumer:
-    """Implements `Receiver`. `subscription` is set once the model has accepted the consumer."""
+    """One OpenWire consumer, as the `Receiver` of its subscription.
+
+    `subscription` is set once `Client.subscribe` has returned. `held` has the messages that the
+    client has not acknowledged. `_is_pulling` is true from a MessagePull until its message or
+    timeout.
+    """
 
     subscription: Subscription
 
@@ -47,7 +52,7 @@ class WireConsumer:
         self.set_prefetch(info.prefetch)
         self._link = link
         self._advisories = advisories
-        self._id = write_nested(info.consumer)
+        self._encoded_id = write_nested(info.consumer)
         # The digests of the message groups that it has received, least recent first.
         self._groups: OrderedDict[bytes, bool] = OrderedDict()
         self._is_pulling = False
@@ -63,13 +68,16 @@ class WireConsumer:
             await asyncio.sleep(_HAND_OVER_S)
 
     def pull(self, timeout_ms: int, catch_up: Callable[[], Awaitable[None]]) -> None:
-        """Asks for one message. `catch_up` waits for the connection's own earlier commands."""
+        """Asks for one message. `catch_up` waits for the connection's own earlier commands.
+
+        A timeout of 0 waits forever, and a negative one only looks for a message that is ready.
+        """
         if self.prefetch:
             return
         self._end_pull()
         self._is_pulling = True
         if timeout_ms and not self.info.is_browser:  # An empty dispatch would end the browse.
-            waiting = self._time_out(min(timeout_ms / 1000, _PULL_S_MAX), catch_up)
+            waiting = self._time_out_pull(min(timeout_ms / 1000, _PULL_S_MAX), catch_up)
             self._pull_timeout = self._link.tasks.start(waiting, name="pull")
         self.subscription.wake()
 
@@ -77,10 +85,10 @@ class WireConsumer:
         """Takes the tag of the last message that the application has seen, if the client knows."""
         self._end_pull()
         is_known = last_delivered != c.DELIVERED_UNKNOWN
-        seen = max(last_delivered, self.held.last_consumed) if is_known else None
-        self.subscription.close(last_seen_tag=seen)
+        last_seen_tag = max(last_delivered, self.held.last_consumed) if is_known else None
+        self.subscription.close(last_seen_tag=last_seen_tag)
 
-    async def _time_out(self, wait_s: float, catch_up: Callable[[], Awaitable[None]]) -> None:
+    async def _time_out_pull(self, wait_s: float, catch_up: Callable[[], Awaitable[None]]) -> None:
         if wait_s > 0:
             await asyncio.sleep(wait_s)
         try:
@@ -129,6 +137,7 @@ class WireConsumer:
         return 1 if self._is_pulling else 0
 
     def deliver(self, message: Message, tag: int, redeliveries: int) -> None:
+        # The client must know a temporary destination before it can reply to it.
         if message.reply_to is not None and message.reply_to.is_temporary:
             for advisories in self._advisories:
                 advisories.presume(message.reply_to)
@@ -138,7 +147,7 @@ class WireConsumer:
         self.held.add(tag, identity)
         link.activity.delivered += 1
         is_first = message.group_id is not None and self._begins_group(message)
-        steps = dispatch_steps(self._id, message, message_id, tag, redeliveries, is_first)
+        steps = dispatch_steps(self._encoded_id, message, message_id, tag, redeliveries, is_first)
         link.output.send_steps(steps, len(message.body or b""), link.work)
         if self._is_pulling:
             self._end_pull()

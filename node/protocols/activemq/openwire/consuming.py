@@ -3,6 +3,10 @@
 `asked` is the id of a command that wants a response, or None. An acknowledgement has a type:
 DELIVERED only makes room in the prefetch window, POISON rejects messages, REDELIVERED has no
 effect, and the others settle a message or a range.
+
+The *head* of an acknowledgement names its consumer and transaction, and is cached because it
+repeats. A *tag* is the connection's rising number for a delivery. An *advisory* consumer gets no
+messages from a queue, only notices about temporary destinations.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ from node.protocols.activemq.openwire.message_codec import (
 from node.protocols.activemq.openwire.transactions import OpenTransaction, Transactions
 
 _DELIVERED, _POISON, _STANDARD, _REDELIVERED, _INDIVIDUAL, _UNMATCHED, _EXPIRED = c.AckType
-_PLAIN_TYPES = (bytes([_STANDARD]), bytes([_INDIVIDUAL]))
+_COMBINABLE_TYPES = (bytes([_STANDARD]), bytes([_INDIVIDUAL]))
 _HELD_PER_WORK = 64  # Searching this many held messages costs as much as one small frame.
 
 # This holds the session's number and the consumer's.
@@ -65,10 +69,11 @@ class Consuming:
     def __post_init__(self) -> None:
         self.consumers: dict[_Key, WireConsumer] = {}
         self._advisories: dict[_Key, TemporaryAdvisories] = {}
-        self._heads = HeadCache(read_ack_head)
+        self._ack_heads = HeadCache(read_ack_head)
         self._with_more_room: dict[WireConsumer, None] = {}  # for the next `wake`
-        # Automatic acknowledgements come one by one. This has the last tag of each run of them.
-        self._runs: dict[WireConsumer, int] = {}
+        # The last tag of each consumer's acknowledgements that `acknowledge` has combined. They are
+        # settled at the end of the turn, or before anything that depends on them.
+        self._combined_acks: dict[WireConsumer, int] = {}
 
     async def add(self, info: c.OpenConsumer, asked: Asked) -> None:
         """Responds after the first waiting message, because the timeout of `receive` begins with
@@ -86,6 +91,7 @@ class Consuming:
     async def _open(self, info: c.OpenConsumer) -> WireConsumer | None:
         """Returns None for an advisory consumer, or if a failover has repeated the command."""
         key = _key_of(info.consumer)
+        session_number, consumer_number = key
         destination = required_destination(info.destination)
         if info.is_network or info.bridge_filter is not None:
             raise unsupported("networks of brokers")
@@ -102,7 +108,7 @@ class Consuming:
         name = whole_text(info.subscription_name, JavaException.INVALID_DESTINATION, "the name")
         options = SubscribeOptions(
             destination=destination,
-            name=f"{self.peer.connection_id}:{key[0]}:{key[1]}",
+            name=f"{self.peer.connection_id}:{session_number}:{consumer_number}",
             selector=selector.strip(),
             is_exclusive=info.is_exclusive,
             priority=info.priority,
@@ -132,11 +138,12 @@ class Consuming:
 
     def remove_all(self, last_delivered: int, session: int | None = None) -> None:
         for key in [*self.consumers, *self._advisories]:
-            if session is None or key[0] == session:
+            session_number, _ = key
+            if session is None or session_number == session:
                 self._remove(key, last_delivered)
 
     def _remove(self, key: _Key, last_delivered: int) -> None:
-        self._settle_runs()
+        self._settle_combined_acks()
         if (consumer := self.consumers.pop(key, None)) is not None:
             self._with_more_room.pop(consumer, None)
             consumer.close(last_delivered)
@@ -155,7 +162,7 @@ class Consuming:
 
     def wake(self) -> None:
         """Continues the deliveries once for all the commands of a turn."""
-        self._settle_runs()
+        self._settle_combined_acks()
         while self._with_more_room:
             consumer, _ = self._with_more_room.popitem()
             consumer.subscription.wake()
@@ -165,24 +172,25 @@ class Consuming:
     def acknowledge(self, frame: bytes, asked: Asked) -> None:
         """Applies a MessageAck. Consecutive acknowledgements of the oldest message are combined
         into one. Raises MalformedFrame, JmsError and DestinationError."""
-        head, at = self._heads.read(frame)
-        if asked is None and head.transaction is None and frame.startswith(_PLAIN_TYPES, at):
+        head, at = self._ack_heads.read(frame)
+        if asked is None and head.transaction is None and frame.startswith(_COMBINABLE_TYPES, at):
             consumer = self.consumers.get(_key_of(head.consumer))
             if consumer is not None and (tag := consumer.held.remove_oldest(frame)) is not None:
-                self._runs[consumer] = tag
+                self._combined_acks[consumer] = tag
                 return
-        self._settle_runs()
-        self._apply(head, frame, at, asked)
+        self._settle_combined_acks()
+        self._apply_ack(head, frame, at, asked)
 
-    def _settle_runs(self) -> None:
-        while self._runs:
-            consumer, last = self._runs.popitem()
+    def _settle_combined_acks(self) -> None:
+        while self._combined_acks:
+            consumer, last = self._combined_acks.popitem()
             consumer.subscription.settle(last, cumulative=True)
             self._with_more_room[consumer] = None
 
-    def _apply(self, head: AckHead, frame: bytes, at: int, asked: Asked) -> None:
+    def _apply_ack(self, head: AckHead, frame: bytes, at: int, asked: Asked) -> None:
+        """Applies an acknowledgement of any type. Its fields after the head begin at `at`."""
         ack_type, first, last, count, cause = read_ack(frame, at)
-        if ack_type > _EXPIRED:
+        if ack_type > _EXPIRED:  # the highest type
             raise MalformedFrame(f"the acknowledgement type {ack_type} is unknown")
         key = _key_of(head.consumer)
         consumer = self.consumers.get(key)
@@ -192,6 +200,8 @@ class Consuming:
             return
         if ack_type == _DELIVERED:
             if consumer is not None and (tag := consumer.held.find(last)) is not None:
+                # After a failover, this form says that the client already has a copy of the
+                # message.
                 is_duplicate = first is None and head.transaction is None
                 if is_duplicate and self.peer.has_reconnected:
                     consumer.held.mark_recognized(tag)
@@ -210,7 +220,7 @@ class Consuming:
                 self.link.charge(len(consumer.held) // _HELD_PER_WORK)
             tags = consumer.held.covered(first, last, count)
             settled = self._settle(consumer, tags, ack_type, transaction, cause)
-        self._conclude(asked, transaction, is_complete=settled == count)
+        self._answer_ack(asked, transaction, is_complete=settled == count)
 
     def _settle(
         self,
@@ -240,7 +250,7 @@ class Consuming:
                     transaction.take(held, tag)
         return settled
 
-    def _conclude(
+    def _answer_ack(
         self, asked: Asked, transaction: OpenTransaction | None, *, is_complete: bool
     ) -> None:
         """Answers an acknowledgement, which `is_complete` if all of its messages were held.
@@ -258,7 +268,7 @@ class Consuming:
             self.link.run_concurrently(asked, self._flush)
 
     async def _flush(self) -> None:
-        self._settle_runs()
+        self._settle_combined_acks()
         if (waiting := self.client.flush()) is not None:
             await waiting
 

@@ -3,6 +3,9 @@
 The *model* is the package `destinations`. `asked` is the id of a command that wants a response, or
 None. A producer that wants none may have a *window* of unconfirmed bytes, in which each ProducerAck
 makes room.
+
+The *head* of a message names its producer, destination and transaction, and is cached because it
+repeats. Costly decoding is *charged* to the link, so that its turn on the event loop ends sooner.
 """
 
 from __future__ import annotations
@@ -57,10 +60,10 @@ class Producing:
         self._transactions = transactions
         self._fails_over = peer.fails_over
         self._heads = HeadCache(read_message_head)
-        self._windowed: dict[c.ProducerId | None, None] = {}
+        self._windowed_producers: dict[c.ProducerId | None, None] = {}
 
     def add(self, info: c.ProducerInfo, asked: Asked) -> None:
-        if info.window_bytes > 0 and len(self._windowed) >= WINDOWED_PRODUCERS_MAX:
+        if info.window_bytes > 0 and len(self._windowed_producers) >= WINDOWED_PRODUCERS_MAX:
             text = f"a connection may have {WINDOWED_PRODUCERS_MAX} producers with a window"
             raise over_limit(text)
         self._link.run_blocking(asked, partial(self._prepare, info))
@@ -69,13 +72,15 @@ class Producing:
         if (destination := destination_of(info.destination)) is not None:
             await self._client.prepare_producer(destination)
         if info.window_bytes > 0:
-            self._windowed[info.producer] = None
+            self._windowed_producers[info.producer] = None
 
     def remove(self, producer: c.ProducerId) -> None:
-        self._windowed.pop(producer, None)
+        self._windowed_producers.pop(producer, None)
 
     def remove_session(self, session: int) -> None:
-        for producer in [one for one in self._windowed if one and one.session == session]:
+        for producer in [
+            known for known in self._windowed_producers if known and known.session == session
+        ]:
             self.remove(producer)
 
     def send(self, frame: bytes, asked: Asked) -> None:
@@ -85,7 +90,7 @@ class Producing:
         message at once. Raises MalformedFrame.
         """
         head, at = self._heads.read(frame)
-        size = len(frame)
+        window_bytes = len(frame)
         transaction = None
         try:
             if head.transaction is not None:
@@ -97,15 +102,15 @@ class Producing:
             message, content, properties, is_compressed = read_message(
                 frame, head, at, head.destination
             )
-            size = len(content or b"") + len(properties or b"")
+            window_bytes = len(content or b"") + len(properties or b"")
             is_decoded = self._decode_quickly(message, content, properties, is_compressed)
         except JmsError as error:
-            self._conclude(head, size, asked, transaction, error)
+            self._report_outcome(head, window_bytes, asked, transaction, error)
             return
         if asked is not None and transaction is None:
             done = partial(self._respond, asked)
         else:
-            done = partial(self._conclude, head, size, asked, transaction)
+            done = partial(self._report_outcome, head, window_bytes, asked, transaction)
         # A `failover:` client resends after it reconnects, so the model must detect duplicates.
         is_reliable = asked is not None or message.is_persistent
         may_be_repeated = self._fails_over and transaction is None and is_reliable
@@ -114,8 +119,8 @@ class Producing:
         )
         if not is_decoded:
             decoding = filling(message, content, properties, is_compressed)
-            slowly = partial(self._send_slowly, message, decoding, is_compressed, submit, done)
-            self._run_blocking(slowly, len(frame))
+            send_slowly = partial(self._send_slowly, message, decoding, is_compressed, submit, done)
+            self._run_blocking(send_slowly, len(frame))
         elif (waiting := submit(done)) is not None:
             self._run_blocking(lambda: waiting, max(len(frame), len(message.body or b"")))
 
@@ -136,12 +141,12 @@ class Producing:
                 return
             await asyncio.sleep(0)  # Joining a large body and storing it each take a while.
             answered = asyncio.Event()
-            waiting = submit(partial(_and_set, done, answered))
+            waiting = submit(partial(_set_and_report, done, answered))
             if waiting is not None:
                 await waiting
             if is_compressed and len(message.body or b"") > LARGE_BODY_BYTES:
                 await answered.wait()
-            message.body = None
+            message.body = None  # Its memory is freed together with the reservation.
 
     def refuse_large(self, beginning: bytes, size: int, asked: Asked) -> None:
         """Fails a message that was skipped for its size. Raises MalformedFrame."""
@@ -153,7 +158,7 @@ class Producing:
                 transaction = self._transactions.find(head.transaction)
         except JmsError as other:
             error = other
-        self._conclude(head, size, asked, transaction, error)
+        self._report_outcome(head, size, asked, transaction, error)
 
     def _decode_quickly(
         self, message: Message, content: bytes | None, properties: bytes | None, is_compressed: bool
@@ -168,8 +173,8 @@ class Producing:
                 self._link.work.quickly(filling(message, content, properties, is_compressed))
             except NotQuick:
                 return False
-            inflated = len(message.body or b"") // BYTES_PER_WORK if is_compressed else 0
-            self._link.charge(inflated + len(properties or b"") // _SLOW_BYTES_PER_WORK)
+            inflation_work = len(message.body or b"") // BYTES_PER_WORK if is_compressed else 0
+            self._link.charge(inflation_work + len(properties or b"") // _SLOW_BYTES_PER_WORK)
         if message.body_type is BodyType.TEXT and not (message.body or b"").isascii():
             self._link.charge(len(message.body or b"") // _SLOW_BYTES_PER_WORK)
         return True
@@ -183,12 +188,13 @@ class Producing:
         )
 
     def _respond(self, asked: int, failure: DestinationError | JmsError | None) -> None:
+        """A cheaper `_report_outcome` for a synchronous send outside a transaction."""
         if failure is None:
             self._link.output.send(response_frame(asked))
         else:
             self._link.fail(asked, error_of(failure))
 
-    def _conclude(
+    def _report_outcome(
         self,
         head: MessageHead,
         size: int,
@@ -206,12 +212,14 @@ class Producing:
                 self._link.answer(None, error_of(failure))
             else:  # The application learns of it when it commits.
                 transaction.failure = transaction.failure or failure.text
-        if self._windowed and head.producer in self._windowed:
+        if self._windowed_producers and head.producer in self._windowed_producers:
             freed = c.ProducerAck(head.producer, size + _MESSAGE_OVERHEAD_BYTES)
             self._link.output.send(encode_frame(freed))
 
 
-def _and_set(done: SendListener, event: asyncio.Event, failure: DestinationError | None) -> None:
+def _set_and_report(
+    done: SendListener, event: asyncio.Event, failure: DestinationError | None
+) -> None:
     event.set()
     done(failure)
 

@@ -1,6 +1,9 @@
 """Maps the local (non-XA) transactions of a connection to those of its `destinations` client.
 
 After a rollback the client delivers its own copies again, so their messages stay with the consumer.
+
+`asked` is the id of a command that wants a response, or None. In a *failover*, the client
+reconnects and *replays* its open transactions on the new connection.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ class OpenTransaction:
     acknowledged: list[tuple[HeldMessages, int, bytes, bool]] = field(default_factory=list)
 
     def take(self, held: HeldMessages, tag: int) -> None:
+        """Moves an acknowledged message from its consumer into the transaction."""
         is_recognized = tag in held.recognized
         self.acknowledged.append((held, tag, held.remove(tag), is_recognized))
 
@@ -60,8 +64,8 @@ class ReplayAudit:
         """Fails a suspect transaction if a command is missing between its start and this one."""
         if transaction in self.suspects:
             del self.suspects[transaction]
-            between = range(transaction.begun_by + 1, command_id)
-            if command_id <= transaction.begun_by or not all(n in self.seen for n in between):
+            expected_ids = range(transaction.begun_by + 1, command_id)
+            if command_id <= transaction.begun_by or not all(n in self.seen for n in expected_ids):
                 transaction.failure = _LOST_COMMANDS
 
 
@@ -83,7 +87,10 @@ class Transactions:
         return transaction
 
     def observe(self, frame_type: int, command_id: int) -> None:
-        """Must be called with every command while there is an audit."""
+        """Records a command, and ends the audit when it is no longer needed or has grown too large.
+
+        It must be called with every command while there is an audit.
+        """
         audit = self.audit
         assert audit is not None
         audit.seen.add(command_id)
@@ -116,6 +123,7 @@ class Transactions:
         transaction = OpenTransaction(command_id)
         self._client.begin(transaction)
         self._open[number] = transaction
+        # Without consumers, there are no acknowledgements to lose.
         if self.audit is not None and self.audit.is_replaying and has_consumers:
             self.audit.suspects[transaction] = None
 
@@ -138,7 +146,7 @@ class Transactions:
             self._link.run_concurrently(None, partial(self._commit, transaction, asked))
             return
         self._roll_back(transaction)
-        self._refuse(asked, _rolled_back(transaction.failure), transaction.has_unmatched_acks)
+        self._fail_commit(asked, _rolled_back(transaction.failure), transaction.has_unmatched_acks)
 
     async def _commit(self, transaction: OpenTransaction, asked: Asked) -> None:
         try:
@@ -148,20 +156,21 @@ class Transactions:
             if failure.problem is Problem.OUTCOME_UNKNOWN:
                 text = f"the transaction may or may not have been committed: {failure.text}"
                 error = JmsError(JavaException.GENERAL, text)
-            self._refuse(asked, error, bool(transaction.acknowledged))
+            self._fail_commit(asked, error, bool(transaction.acknowledged))
         except Exception:
-            self._refuse(asked, JmsError(JavaException.GENERAL, "the commit has failed"), True)
+            self._fail_commit(asked, JmsError(JavaException.GENERAL, "the commit has failed"), True)
             raise
         else:
             self._link.answer(asked)
 
-    def _refuse(self, asked: Asked, error: JmsError, has_stale_copies: bool) -> None:
+    def _fail_commit(self, asked: Asked, error: JmsError, has_stale_copies: bool) -> None:
         """Fails a commit, and disconnects a client that holds copies it can no longer acknowledge.
 
         A `failover:` client drops such copies only if its commit stays unanswered. It then reports
         a rollback by itself.
         """
-        self._link.answer(None if has_stale_copies and self._peer.fails_over else asked, error)
+        stays_unanswered = has_stale_copies and self._peer.fails_over
+        self._link.answer(None if stays_unanswered else asked, error)
         if has_stale_copies:
             self._link.hang_up(error.text)
 

@@ -3,6 +3,10 @@
 A receipt says that its frame and all earlier ones are durable, except those that were rejected
 with an ERROR. A failure that is not the client's mistake closes the connection instead, so that
 no later receipt can hide it.
+
+The connection calls `Answers.expect` when it starts a frame, and `Answer.finish` when the frame's
+work is done. A *settlement*, such as an ACK, finishes at once but is stored in the background, so a
+later receipt first waits for a *flush*.
 """
 
 from __future__ import annotations
@@ -84,7 +88,8 @@ class Answers:
         self._has_ended = False
         # The receipt of DISCONNECT is left to the connection, which first closes its session.
         self.last_receipt: str | None = None
-        self.is_watched = False  # The connection is advanced once nothing waits.
+        # The connection sets this to have `advance` called when all frames are answered.
+        self.is_watched = False
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -113,7 +118,8 @@ class Answers:
         while waiting and waiting[0].is_done:
             answer = waiting[0]
             if answer.error is None and answer.settlements > self._durable_settlements:
-                self._flushing = self._flushing or self._tasks.start(self._flush(), name="flush")
+                if self._flushing is None:
+                    self._flushing = self._tasks.start(self._flush(), name="flush")
                 return
             waiting.popleft()
             if answer.error is not None:

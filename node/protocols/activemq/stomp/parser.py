@@ -24,17 +24,22 @@ _COMMANDS = {
     "UNSUB": "UNSUBSCRIBE",
 }
 _GAP = re.compile(rb"[\r\n \t\0]*")  # Heartbeats and padding separate frames.
+_GAP_BYTE_MAX = ord(" ")  # Comparing with this spares most frames the regular expression.
 _HEAD_END = re.compile(rb"\n\r?\n|\0")
 _LENGTH = re.compile(r"\s*\+?([0-9]{1,18})\s*")
 
 
 class FrameParser:
-    """Examines each byte a bounded number of times, however the input is divided into reads."""
+    """Examines each byte a bounded number of times, however the input is divided into reads.
+
+    It alternates between two states. While `_frame` is None, the buffer begins with a head.
+    Otherwise that frame's head has been removed, and the buffer begins with its body.
+    """
 
     def __init__(self, commands: Mapping[str, str] = _COMMANDS) -> None:
         self._commands = commands
         self.version = Version.V1_0
-        self.is_trusted = False
+        self.is_trusted = False  # Set after the login, which lifts LOGIN_BYTES_MAX.
         self.body_end = b"\0"  # of a frame without content-length
         self._buffer = bytearray()
         self._scanned = 0  # The search for the end of the head or body continues here.
@@ -73,11 +78,12 @@ class FrameParser:
             if end < 0:
                 if len(buffer) > limit:
                     raise FatalError(f"the body of a frame exceeds the limit of {limit} bytes")
+                # The terminator may span two reads.
                 self._scanned = max(len(buffer) + 1 - len(self.body_end), 0)
                 return None
         elif len(buffer) <= end:
             return None
-        elif buffer[end]:
+        elif buffer[end] != 0:
             raise FatalError("the body is not followed by NUL after content-length bytes")
         # The memoryview saves one copy of a large body.
         frame.body = bytes(buffer[:end] if end < HEAD_BYTES_MAX else memoryview(buffer)[:end])
@@ -93,13 +99,13 @@ class FrameParser:
 
     def _take_head(self) -> Frame | None:
         buffer = self._buffer
-        if buffer and buffer[0] <= 0x20 and (gap := _GAP.match(buffer)):
+        if buffer and buffer[0] <= _GAP_BYTE_MAX and (gap := _GAP.match(buffer)):
             del buffer[: gap.end()]
         limit = HEAD_BYTES_MAX if self.is_trusted else LOGIN_BYTES_MAX
         if (found := _HEAD_END.search(buffer, self._scanned, limit)) is None:
             if len(buffer) >= limit:
                 raise FatalError(f"the headers of a frame exceed the limit of {limit} bytes")
-            self._scanned = max(len(buffer) - 2, 0)
+            self._scanned = max(len(buffer) - 2, 0)  # The empty line may span two reads.
             return None
         start, end = found.span()
         if end - start == 1:  # The match is a NUL.
@@ -116,14 +122,14 @@ class FrameParser:
         return frame
 
     def _parse_head(self, head: str) -> Frame:
-        first, *lines = head.split("\n", HEADERS_MAX + 1)
+        command_line, *lines = head.split("\n", HEADERS_MAX + 1)
         if len(lines) > HEADERS_MAX:
             raise FatalError(f"a frame exceeds the limit of {HEADERS_MAX} headers")
-        if (command := self._commands.get(first.rstrip())) is None:
-            raise FatalError(f"Unknown STOMP action: {quoted(first)}")
+        if (command := self._commands.get(command_line.rstrip())) is None:
+            raise FatalError(f"Unknown STOMP action: {quoted(command_line)}")
         version = self.version
         # In 1.1, a carriage return is data, unless the client evidently ends its lines with one.
-        if "\r" in head and (version is not Version.V1_1 or first.endswith("\r")):
+        if "\r" in head and (version is not Version.V1_1 or command_line.endswith("\r")):
             lines = [line.removesuffix("\r") for line in lines]
         headers: dict[str, str] = {}
         for line in lines:
