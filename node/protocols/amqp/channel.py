@@ -2,6 +2,10 @@
 
 A channel normally executes each command as it arrives, without a task. Only while a handler waits
 does it have a task, and a backlog of the commands that arrive meanwhile.
+
+A *command* is a method, together with its content if it is basic.publish. A handler returns
+`Waiting`: None if it has finished, or else an awaitable. Commands that wait and incomplete messages
+are *held* in the connection's `Intake`, which pauses reading when they take too much memory.
 """
 
 from __future__ import annotations
@@ -117,7 +121,7 @@ class AmqpChannel:
         self.used_consuming: ChannelConsuming | None = None  # `consuming` creates it.
         self._partial: PartialMessage | None = None
         self._backlog: deque[_Command] | None = None
-        self._current = b""  # This is the method for which the task waits.
+        self._current_method = b""  # This is the method for which the task waits.
         self._current_bytes = 0  # Its command counts as part of the backlog.
         self._waiting: Waiting = None  # the handler's awaitable, until the task takes it
         self._failure: m.ChannelClose | None = None  # sent once the channel has been released
@@ -153,6 +157,7 @@ class AmqpChannel:
         self.send(method_frame(self.number, method))
 
     def queue_name(self, given: str) -> str:
+        """Resolves a method's queue name. An empty one means the queue that was declared last."""
         if not (given or self.last_queue):
             raise AmqpError(ReplyCode.NOT_FOUND, "no previously declared queue")
         return stripped(given) or given or self.last_queue
@@ -195,7 +200,7 @@ class AmqpChannel:
             self.fail(failure, m.BasicPublish)
         else:
             if waiting is not None:
-                self._wait(waiting, method)
+                self._continue_in_task(waiting, method)
                 self._hold_current(_size_of((method, properties, body)))
 
     def _add_content(self, message: PartialMessage, kind: int, payload: bytes) -> None:
@@ -224,7 +229,7 @@ class AmqpChannel:
 
     def _take_while_closing(self, kind: int, payload: bytes) -> None:
         if kind == METHOD_FRAME and payload.startswith(_CLOSE):
-            self._send_last(m.ChannelCloseOk())
+            self._send_in_any_phase(m.ChannelCloseOk())
         elif kind == METHOD_FRAME and payload == _CLOSE_OK:
             self.connection.remove_channel(self)
 
@@ -233,10 +238,10 @@ class AmqpChannel:
             self._backlog.append(command)
             self.connection.intake.hold_command(_size_of(command))
         elif self._phase < _RELEASED:
-            waiting = self._try(command)
+            waiting = self._execute_or_fail(command)
             if waiting is not None:
                 method, _, _ = command
-                self._wait(waiting, method)
+                self._continue_in_task(waiting, method)
                 self._hold_current(_size_of(command))
 
     def _hold_current(self, size: int) -> None:
@@ -250,7 +255,7 @@ class AmqpChannel:
 
     # --- execution
 
-    def _try(self, command: _Command) -> Waiting:
+    def _execute_or_fail(self, command: _Command) -> Waiting:
         try:
             return self._execute(*command)
         except Exception as failure:
@@ -259,7 +264,7 @@ class AmqpChannel:
 
     def _execute(self, payload: bytes, properties: bytes, body: bytes | int) -> Waiting:
         count = self.connection.parts.counted.count
-        if properties:
+        if properties:  # Only basic.publish has them.
             count("basic.publish")
             if isinstance(body, int):
                 limit = f"configured max size {MESSAGE_BYTES_MAX}"
@@ -315,9 +320,9 @@ class AmqpChannel:
         if getting is not None:
             await getting
 
-    def _wait(self, waiting: Waiting, method: bytes) -> None:
+    def _continue_in_task(self, waiting: Waiting, method: bytes) -> None:
         """Starts the task. If the handler has called `fail`, the task exists already."""
-        self._current = method
+        self._current_method = method
         self._waiting = waiting
         if self.task is None:
             self.is_direct = False
@@ -334,7 +339,7 @@ class AmqpChannel:
                 try:
                     await waiting
                 except Exception as failure:
-                    self._fail(failure, method_ids(self._current))
+                    self._fail(failure, method_ids(self._current_method))
             self._release_current()
             if backlog and executed >= _COMMANDS_PER_TURN:
                 executed = 0
@@ -345,9 +350,9 @@ class AmqpChannel:
             executed += 1 + (len(method) + len(properties)) // _TABLE_BYTES_PER_COMMAND
             size = _size_of(backlog[0])
             if size < _COSTLY_COMMAND_BYTES:
-                self._current = method
+                self._current_method = method
                 self._current_bytes = size
-                self._waiting = self._try(backlog.popleft())
+                self._waiting = self._execute_or_fail(backlog.popleft())
             else:
                 await self.connection.parts.node.turns.call(self._execute_costly)
         if self._phase in (_DRAINING, _FAILED):
@@ -359,11 +364,12 @@ class AmqpChannel:
         self.is_direct = self._phase < _RELEASED and self._partial is None
 
     def _execute_costly(self) -> None:
+        """Executes the next command, unless the channel has ended while it awaited its turn."""
         if self._backlog and self._phase < _FAILED:
             command = self._backlog.popleft()
-            self._current, _, _ = command
+            self._current_method, _, _ = command
             self._current_bytes = _size_of(command)
-            self._waiting = self._try(command)
+            self._waiting = self._execute_or_fail(command)
 
     def _drop_backlog(self) -> None:
         backlog, self._backlog = self._backlog, None
@@ -381,7 +387,9 @@ class AmqpChannel:
         if self.has_failed:
             return
         self._phase = _FAILED
-        self._wait(self._waiting, self._current)  # The task releases the channel.
+        self._continue_in_task(
+            self._waiting, self._current_method
+        )  # The task releases the channel.
         if error.closes_connection:
             self.connection.fail(error, ids)
             return
@@ -389,11 +397,12 @@ class AmqpChannel:
         self._failure = m.ChannelClose(**error.close_fields(ids))
 
     def _send_failure(self, close: m.ChannelClose, backlog: deque[_Command]) -> None:
+        """Sends channel.close, and answers the client's own close if the backlog has one."""
         self._phase = _CLOSE_SENT
         self._drop_partial()
-        self._send_last(close)
+        self._send_in_any_phase(close)
         if any(method.startswith(_CLOSE) for method, _, _ in backlog):
-            self._send_last(m.ChannelCloseOk())
+            self._send_in_any_phase(m.ChannelCloseOk())
 
     async def _close_for_client(self) -> None:
         await self._release()
@@ -404,14 +413,14 @@ class AmqpChannel:
         elif not self.connection.has_failed:
             self._drop_partial()
             self.connection.remove_channel(self)
-            self._send_last(m.ChannelCloseOk())
+            self._send_in_any_phase(m.ChannelCloseOk())
 
     def end(self) -> None:
         """Executes the backlog and releases the channel, because its connection is closing."""
         self._phase = max(self._phase, _DRAINING)
         self._drop_partial()
         if self._phase < _RELEASED and (self._publishing or self.used_consuming or self.task):
-            self._wait(self._waiting, self._current)
+            self._continue_in_task(self._waiting, self._current_method)
 
     def abandon(self) -> None:
         """Releases the channel without waiting for anything."""
@@ -438,7 +447,7 @@ class AmqpChannel:
         if self.used_consuming is not None:
             await quietly(self.used_consuming.close)
 
-    def _send_last(self, method: AmqpMethod) -> None:
+    def _send_in_any_phase(self, method: AmqpMethod) -> None:
         self.connection.output.send(method_frame(self.number, method))
 
 

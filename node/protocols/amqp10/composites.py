@@ -42,6 +42,8 @@ _Conversion = Callable[[Any], Any]
 
 
 class _Field(NamedTuple):
+    """A field of a composite, with its conversions from and to a value of the codec."""
+
     name: str
     read: _Conversion  # This returns None for a value of the wrong type.
     write: _Conversion
@@ -92,6 +94,7 @@ class Composite:
         return cls(**values)
 
     def described(self) -> Described:
+        """Returns the value to encode. Trailing null fields are left out, as AMQP allows."""
         values = []
         for name, _, write in self._FIELDS:
             value = getattr(self, name)
@@ -116,19 +119,21 @@ def composite_of(value: Any) -> Composite:
 def _conversions(hint: Any) -> tuple[_Conversion, _Conversion]:
     """Returns the `read` and `write` functions for a field with this annotation."""
     choices = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
-    kinds = tuple(one for one in choices if one is not NoneType)
-    kind = kinds[0]
+    kinds = tuple(choice for choice in choices if choice is not NoneType)
+    kind = kinds[0]  # Only a union of composites has several.
     if kind is Any:
         return _unchanged, _unchanged
     if kind == Names:
         return _read_names, lambda names: Array(Symbol, names) if names else None
     if kind == Fields:
         return _read_fields, lambda fields: {Symbol(k): v for k, v in fields.items()} or None
-    if get_origin(kind) is Annotated:
-        plain, wire = get_args(kind)
-        if wire in _BITS:
-            return partial(_read_unsigned, 1 << _BITS[wire]), wire
-        return partial(_read_plain, wire if plain is int else plain), wire
+    if get_origin(kind) is Annotated:  # such as U32 or Name
+        python_type, wire_type = get_args(kind)
+        if wire_type in _BITS:
+            return partial(_read_unsigned, 1 << _BITS[wire_type]), wire_type
+        # A string may stand for a symbol, but no other integer for a timestamp.
+        accepted_type = wire_type if python_type is int else python_type
+        return partial(_read_plain, accepted_type), wire_type
     if issubclass(kind, Composite):
         return lambda value: _read_plain(kinds, composite_of(value)), Composite.described
     return partial(_read_plain, kind), kind
@@ -143,6 +148,7 @@ def _read_plain(kind: type | tuple[type, ...], value: Any) -> Any:
 
 
 def _read_unsigned(limit: int, value: Any) -> int | None:
+    """Accepts an unsigned integer of any width, if its value is below `limit`."""
     return int(value) if type(value) in _BITS and value < limit else None
 
 

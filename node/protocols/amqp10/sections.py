@@ -1,4 +1,8 @@
-"""Splits an encoded message into its sections, and checks them (part 3.2 of the specification)."""
+"""Splits an encoded message into its sections, and checks them (part 3.2 of the specification).
+
+A section is a zero byte, a *descriptor* that gives its kind as a number or a name, and a value.
+Sections must come in the order of `Section`, and a body has sections of only one kind.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +35,13 @@ _NAMES = (
     *("application-properties:map", "data:binary", "amqp-sequence:list", "amqp-value:*"),
     "footer:map",
 )
-_SECTIONS: dict[int | str, Section] = {
+_BY_DESCRIPTOR: dict[int | str, Section] = {
     **{one.value: one for one in Section},
     **{f"amqp:{name}": one for name, one in zip(_NAMES, Section, strict=True)},
 }
 # Most clients encode a descriptor in these three bytes, which need no decoder.
 _USUAL_DESCRIPTORS = {b"\x00\x53%c" % one: one for one in Section}
-_FIELDS = {
+_MESSAGE_ATTRIBUTES = {
     Section.HEADER: "header",
     Section.MESSAGE_ANNOTATIONS: "annotations",
     Section.PROPERTIES: "properties",
@@ -118,7 +122,7 @@ def parse_message(payload: bytes) -> Message:
     body: list[bytes] = []
     spans: dict[Section, tuple[int, int]] = {}
     decoder = Decoder(payload)
-    previous = 0
+    previous = 0  # below every kind
     while decoder.at < len(payload):
         start = decoder.at
         kind = _USUAL_DESCRIPTORS.get(payload[start : start + 3])
@@ -128,7 +132,7 @@ def parse_message(payload: bytes) -> Message:
             decoder.at += 3
         if kind == previous and kind in _REPEATABLE:
             decoder.count(_VALUES_PER_SECTION)
-            start = spans[kind][0]
+            start = spans[kind][0]  # One span covers all repetitions.
         elif kind <= previous or (body and kind in _BODIES):
             raise DecodeError(f"the section {kind.name.lower()} is out of place")
         if kind in _BODIES:
@@ -140,23 +144,24 @@ def parse_message(payload: bytes) -> Message:
             body.append(payload[value_at : decoder.at])
         elif (value := decoder.read()) is not None:
             value = _checked(kind, value)
-            if kind in _FIELDS:
-                fields[_FIELDS[kind]] = value
+            if kind in _MESSAGE_ATTRIBUTES:
+                fields[_MESSAGE_ATTRIBUTES[kind]] = value
         spans[kind] = start, decoder.at
         previous = kind
     return Message(body=body, spans=spans, **fields)
 
 
 def _read_descriptor(decoder: Decoder, payload: bytes) -> Section:
-    if not payload[decoder.at]:
+    if payload[decoder.at] == 0:
         decoder.at += 1
         descriptor = decoder.read()
-        if type(descriptor) in (ULong, Symbol) and descriptor in _SECTIONS:
-            return _SECTIONS[descriptor]
+        if type(descriptor) in (ULong, Symbol) and descriptor in _BY_DESCRIPTOR:
+            return _BY_DESCRIPTOR[descriptor]
     raise DecodeError("a message contains a value that is not a section")
 
 
 def _checked(kind: Section, value: Any) -> Any:
+    """Checks the value of a section outside the body, and converts a list to its class."""
     if kind in _LISTS:
         if type(value) is list:
             return _LISTS[kind].from_list(value)

@@ -81,7 +81,11 @@ class LinkRegistry:
 
 
 class Session:
-    """Uses the client's channel as its own. It takes frames only while its wire `is_open`."""
+    """One session, which has the same channel number in both directions, and its links by handle.
+
+    It takes frames only while its wire `is_open`. Each attach runs in a task, its *opening*.
+    Addresses that begin with a slash are RabbitMQ's, and the others are ActiveMQ's.
+    """
 
     def __init__(self, host: Host, channel: int, begin: p.Begin, registry: LinkRegistry) -> None:
         self.wire = SessionWire(host, channel, begin, self.fail)
@@ -95,7 +99,8 @@ class Session:
         self._handle_max = begin.handle_max
         self._ack_watch = AckWatch(self.ledger, _time_out)
         # Clients send a disposition for each message, so a run of equal ones is applied at once.
-        self._run: tuple[int, int, p.Disposition] | None = None  # with its first and last tag
+        # This has the run's first tag, its last tag, and the fields that its frames share.
+        self._pending_range: tuple[int, int, p.Disposition] | None = None
         self._ending: asyncio.Task[None] | None = None
         reply = p.Begin(
             remote_channel=channel,
@@ -126,7 +131,7 @@ class Session:
         )
 
     def resume(self) -> None:
-        """Begins with another link each time, since the first may take all the room."""
+        """Continues to deliver. The links rotate, since the first may take all the room."""
         self.wire.continue_delivery()
         WORK.values += len(self._links)
         if links := list(self.outgoing_links()):
@@ -241,12 +246,14 @@ class Session:
 
     def take_disposition(self, first: int, last: int, rest: p.Disposition) -> None:
         """Takes a receiver's disposition. `apply_dispositions` must precede any other event."""
-        count = (last - first) & p.UINT_MAX
-        if self._run is not None:
-            first_tag, last_tag, run_rest = self._run
+        span = (last - first) & p.UINT_MAX  # 0 for a single delivery
+        if self._pending_range is not None:
+            first_tag, last_tag, run_rest = self._pending_range
+            # Equal fields are one cached object, and a delivery's tag is the next one's id.
             is_next = rest is run_rest and first == last_tag & p.UINT_MAX
-            if is_next and last_tag + count - first_tag < SETTLED_PER_TURN - 1:
-                self._run = first_tag, last_tag + 1 + count, rest
+            new_last_tag = last_tag + 1 + span
+            if is_next and new_last_tag - first_tag < SETTLED_PER_TURN:
+                self._pending_range = first_tag, new_last_tag, rest
                 return
             self.apply_dispositions()
         if serial_distance(first, last) < 0:
@@ -255,17 +262,17 @@ class Session:
         outcome = state.outcome if isinstance(state, p.TransactionalState) else state
         if not (rest.settled or isinstance(outcome, p.Outcome)):
             return
-        upcoming = self.wire.next_delivery
-        tag = upcoming + serial_distance(upcoming, first) + 1
-        if count < SETTLED_PER_TURN:
-            self._run = tag, tag + count, rest
+        next_id = self.wire.next_delivery  # This does not wrap, so it can unwrap `first`.
+        tag = next_id + serial_distance(next_id, first) + 1
+        if span < SETTLED_PER_TURN:
+            self._pending_range = tag, tag + span, rest
         else:
-            self._host.block(self._conclude_many(tag, tag + count, rest), 0, self.fail)
+            self._host.block(self._conclude_many(tag, tag + span, rest), 0, self.fail)
 
     def apply_dispositions(self) -> None:
-        if self._run is not None:
-            first, last, rest = self._run
-            self._run = None
+        if self._pending_range is not None:
+            first, last, rest = self._pending_range
+            self._pending_range = None
             WORK.values += last - first
             self._conclude(range(first, last + 1), rest)
 
@@ -274,13 +281,15 @@ class Session:
         tags = list(filter(range(first, last + 1).__contains__, self.ledger.outstanding))
         # A missing tag up to `last_abandoned` may have been requeued when its link ended.
         checked_to = min(last, self.ledger.last_abandoned)
-        if sum(tag <= checked_to for tag in tags) <= checked_to - first:
+        expected_count = checked_to - first + 1
+        if sum(tag <= checked_to for tag in tags) < expected_count:
             fail_transaction(self._host, rest.state, _RETURNED)
         for some in slices(tags, SETTLED_PER_TURN):
             self._conclude(some, rest)
             await asyncio.sleep(0)
 
     def _conclude(self, tags: range | list[int], rest: p.Disposition) -> None:
+        """Takes deliveries out of the ledger, and passes the disposition to their links."""
         outstanding = self.ledger.outstanding
         by_link: defaultdict[OutgoingLink, Tagged[Delivery]] = defaultdict(list)
         for tag in tags:

@@ -47,8 +47,8 @@ _IN_DISCONNECT = {
 }
 
 
-def _packet(first: int, body: bytes) -> bytes:
-    return first.to_bytes() + varint(len(body)) + body
+def _packet(first_byte: int, body: bytes) -> bytes:
+    return first_byte.to_bytes() + varint(len(body)) + body
 
 
 class Encoder:
@@ -75,7 +75,7 @@ class Encoder:
             if self.fits(self.connack(False, values)):
                 return values
             values = values | {key: None}
-        self._required(self.connack(False, values))
+        self._require_fit(self.connack(False, values))
         return values
 
     def connack(self, is_present: bool, values: Properties) -> bytes:
@@ -86,7 +86,7 @@ class Encoder:
         """Returns the CONNACK that refuses a connection."""
         reason = Reason.SERVER_UNAVAILABLE if error.reason in _ONLY_IN_DISCONNECT else error.reason
         if self.is_v5:
-            packet = self._explained(_CONNACK, bytes((0, reason)), str(error))
+            packet = self._with_reason_string(_CONNACK, bytes((0, reason)), str(error))
             return packet if self.fits(packet) else b""
         if reason in _RETURN_CODES:
             return _packet(_CONNACK, bytes((0, _RETURN_CODES[reason])))
@@ -94,21 +94,25 @@ class Encoder:
 
     def disconnect(self, error: MqttError) -> bytes:
         reason = _IN_DISCONNECT.get(error.reason, error.reason)
-        return self._explained(_DISCONNECT, reason.to_bytes(), str(error)) if self.is_v5 else b""
+        return (
+            self._with_reason_string(_DISCONNECT, reason.to_bytes(), str(error))
+            if self.is_v5
+            else b""
+        )
 
     def auth(self, reason: Reason, method: str, data: bytes) -> bytes:
         values = (Property.AUTHENTICATION_METHOD, method), (Property.AUTHENTICATION_DATA, data)
-        return self._required(_packet(_AUTH, reason.to_bytes() + properties(values)))
+        return self._require_fit(_packet(_AUTH, reason.to_bytes() + properties(values)))
 
     def acknowledgement(self, kind: Kind, packet_id: int, error: MqttError | None = None) -> bytes:
-        first = kind << 4 | (2 if kind is Kind.PUBREL else 0)
+        first_byte = kind << 4 | (2 if kind is Kind.PUBREL else 0)  # MQTT prescribes that flag.
         if error is None or not self.is_v5:
             # The first byte, a remaining length of 2, and the packet id.
-            return (first << 24 | 2 << 16 | packet_id).to_bytes(4)
+            return (first_byte << 24 | 2 << 16 | packet_id).to_bytes(4)
         text = str(error) if self._wants_problems else ""
         head = packet_id.to_bytes(2) + error.reason.to_bytes()
-        packet = self._explained(first, head, text)
-        return packet if self.fits(packet) else _packet(first, head)
+        packet = self._with_reason_string(first_byte, head, text)
+        return packet if self.fits(packet) else _packet(first_byte, head)
 
     def outcomes(self, kind: Kind, packet_id: int, codes: bytes, problem: str) -> bytes:
         """Returns SUBACK or UNSUBACK with these reason codes. Raises MqttError."""
@@ -117,47 +121,54 @@ class Encoder:
             codes = codes.translate(_OLD_SUBACK_CODES) if kind is Kind.SUBACK else b""
             return _packet(kind << 4, head + codes)
         text = problem if self._wants_problems else ""
-        return self._required(self._explained(kind << 4, head, text, codes))
+        return self._require_fit(self._with_reason_string(kind << 4, head, text, codes))
 
     def publish(self, delivery: Delivery, now_ms: int) -> bytes:
-        """Returns empty bytes if the packet is too large for the client."""
+        """Returns a PUBLISH, or empty bytes if it is too large for the client.
+
+        In MQTT 5.0, the first topics get *aliases*. A topic is sent once with its alias, and
+        afterwards the alias alone. If the alias makes the packet too large, the packet is tried
+        without it.
+        """
         message, packet_id, is_duplicate = delivery
         assert message is not None
-        first = _PUBLISH | is_duplicate << 3 | message.qos << 1 | message.retain
+        first_byte = _PUBLISH | is_duplicate << 3 | message.qos << 1 | message.retain
         topic = message.topic
-        rest = packet_id.to_bytes(2) if message.qos else b""
+        encoded_id = packet_id.to_bytes(2) if message.qos else b""
         if not self.is_v5:
-            return _packet(first, string(topic) + rest + message.payload)
+            return _packet(first_byte, string(topic) + encoded_id + message.payload)
         values = list(_message_properties(message, now_ms))
         existing_alias = self._aliases.get(topic)
         if existing_alias or len(self._aliases) < self._aliases_max:
             alias = existing_alias or len(self._aliases) + 1
-            head = string("" if existing_alias else topic) + rest
+            head = string("" if existing_alias else topic) + encoded_id
             aliased = properties([*values, (Property.TOPIC_ALIAS, alias)])
-            packet = _packet(first, head + aliased + message.payload)
+            packet = _packet(first_byte, head + aliased + message.payload)
             if self.fits(packet):
                 self._aliases[topic] = alias
                 return packet
-        rest += properties(values) if values else _NO_PROPERTIES
-        packet = _packet(first, string(topic) + rest + message.payload)
+        unaliased = properties(values) if values else _NO_PROPERTIES
+        packet = _packet(first_byte, string(topic) + encoded_id + unaliased + message.payload)
         return packet if self.fits(packet) else b""
 
-    def _required(self, packet: bytes) -> bytes:
+    def _require_fit(self, packet: bytes) -> bytes:
         """Returns a packet that the client waits for. Raises MqttError if it is too large."""
         if not self.fits(packet):
             text = f"{Kind(packet[0] >> 4).name} exceeds the client's Maximum Packet Size"
             raise MqttError(Reason.PACKET_TOO_LARGE, text)
         return packet
 
-    def _explained(self, first: int, head: bytes, text: str, tail: bytes = b"") -> bytes:
+    def _with_reason_string(
+        self, first_byte: int, head: bytes, text: str, tail: bytes = b""
+    ) -> bytes:
         """Builds a packet with `text` as its reason string, which is omitted if it does not fit."""
         if text:
             printable = "".join(char if char.isprintable() else " " for char in text)
             explanation = properties([(Property.REASON_STRING, printable)])
-            packet = _packet(first, head + explanation + tail)
+            packet = _packet(first_byte, head + explanation + tail)
             if self.fits(packet):
                 return packet
-        return _packet(first, head + _NO_PROPERTIES + tail)
+        return _packet(first_byte, head + _NO_PROPERTIES + tail)
 
 
 def _message_properties(message: MqttMessage, now_ms: int) -> Iterator[tuple[int, Any]]:

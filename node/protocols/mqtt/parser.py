@@ -1,4 +1,11 @@
-"""Splits a client's bytes into packets, without I/O."""
+"""Splits a client's bytes into packets, without I/O.
+
+A packet is one byte of type and flags, a length, and the body. The length has one to four bytes of
+seven bits each, in which 0x80 means that another follows.
+
+A long SUBSCRIBE or UNSUBSCRIBE is returned in several *parts*, so that no call takes long. While
+the connection cannot execute packets, `take_ping` lets it still answer the client's keep-alive.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +40,7 @@ class PacketParser:
     """Implements `Parser`. It learns the protocol version from CONNECT, which must come first."""
 
     def __init__(self) -> None:
-        self.level = 0  # This stays 0 until a supported version is known.
+        self.level = 0  # the protocol version, or 0 until CONNECT has given a supported one
         self.bytes_max = CONNECT_BYTES_MAX
         # These describe the packet that is incomplete, or else the one that was returned last.
         self.first_byte = 0
@@ -41,7 +48,7 @@ class PacketParser:
         self._is_bridge = False
         self._parts: Iterator[Subscribe | Unsubscribe] | None = None  # the rest of that packet
         self._buffer = bytearray()
-        self._searched = 0  # The packet boundary at which `take_ping` continues its search.
+        self._ping_search_at = 0  # The packet boundary at which `take_ping` continues its search.
 
     @property
     def size(self) -> int:
@@ -57,7 +64,7 @@ class PacketParser:
 
     def clear(self) -> None:
         self._buffer = bytearray()
-        self._searched = 0
+        self._ping_search_at = 0
         self._parts = None
 
     def next_packet(self) -> Packet | None:
@@ -68,8 +75,8 @@ class PacketParser:
         self.packet_bytes = 0
         if len(buffer) < 2:
             return None
-        self.first_byte = first = buffer[0]
-        if not self.level and first != _CONNECT:
+        self.first_byte = first_byte = buffer[0]
+        if not self.level and first_byte != _CONNECT:
             raise malformed("the first packet is not CONNECT")
         # The fixed header has two bytes, unless the length's continuation bit is set.
         header_size, length = (2, buffer[1]) if buffer[1] < 0x80 else self._long_length(0)
@@ -83,17 +90,17 @@ class PacketParser:
             return None
         reader = Reader(bytes(buffer[header_size:end]))
         del buffer[:end]
-        self._searched = 0
+        self._ping_search_at = 0
         if not self.level:
             self.level, self._is_bridge = protocol_level(reader)
             return decode_connect(reader, self.level)
         if self.level == V31:
-            first = without_unused_flags(first)
-        if first == _SUBSCRIBE:
+            first_byte = without_unused_flags(first_byte)
+        if first_byte == _SUBSCRIBE:
             return self._next_part(decode_subscribe(reader, self.level == V5, self._is_bridge))
-        if first == _UNSUBSCRIBE:
+        if first_byte == _UNSUBSCRIBE:
             return self._next_part(decode_unsubscribe(reader, self.level == V5))
-        return decode(first, reader, self.level == V5)
+        return decode(first_byte, reader, self.level == V5)
 
     def next_subscribe(self, bytes_max: int) -> Subscribe | None:
         """Returns the next packet only if it is a complete SUBSCRIBE of at most this size."""
@@ -112,18 +119,18 @@ class PacketParser:
     @property
     def is_searched(self) -> bool:
         """Returns whether `take_ping` can find nothing without further input."""
-        return not self._size_at(self._searched)
+        return not self._size_at(self._ping_search_at)
 
     def take_ping(self) -> bool:
         """Removes a PINGREQ from behind other packets. Each call searches a little further."""
         for _ in range(_PASSED_PACKETS_MAX):
-            at = self._searched
+            at = self._ping_search_at
             if self._buffer.startswith(_PINGREQ, at):
                 del self._buffer[at : at + len(_PINGREQ)]
                 return True
             if not (size := self._size_at(at)):
                 break
-            self._searched += size
+            self._ping_search_at += size
         return False
 
     def _size_at(self, at: int) -> int:

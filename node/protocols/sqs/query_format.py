@@ -42,7 +42,10 @@ Fields = dict[str, Any]
 
 
 def fields_of(*forms: bytes) -> Steps[Fields]:
-    """Parses URL-encoded forms. The last value of a repeated name wins."""
+    """Parses URL-encoded forms. The last value of a repeated name wins.
+
+    For example, `Tag.1.Key=a` becomes `{"Tag": {"1": {"Key": {_VALUE: "a"}}}}`.
+    """
     root: Fields = {}
     for form in forms:
         if form.count(b"&") >= _FIELDS_MAX:
@@ -73,6 +76,7 @@ def parse(operation: str, fields: Fields) -> Parameters:
 
 
 def _unquoted(data: bytes) -> Steps[str]:
+    """Decodes a URL-encoded name or value, in steps if it is long."""
     parts = []
     at = 0
     try:
@@ -93,7 +97,7 @@ def _unescaped(data: bytes) -> bytes:
     data = data.replace(b"+", b" ")
     if b"%" not in data:
         return data
-    # urllib decodes each escape in Python, which is many times slower.
+    # Each %XX becomes \xXX for Python's own codec. urllib loops in Python, which is much slower.
     escaped = data.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
     return escaped.decode("unicode_escape").encode("latin-1")
 
@@ -199,6 +203,7 @@ def render_error(error: SqsError, request_id: str) -> bytes:
 
 
 def _elements(name: str, value: Any, operation: str) -> Iterator[str]:
+    """Yields the XML of a member. Lists and maps are repeated elements without a wrapper."""
     if isinstance(value, list):
         item_name = f"{operation}ResultEntry" if name == "Successful" else _LIST_ITEMS[name]
         for item in value:

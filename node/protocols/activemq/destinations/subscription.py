@@ -280,7 +280,7 @@ class Subscription:
         self.receiver.deliver(message, tag, redeliveries)
 
     def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
-        """Drops the feed. The subscription survives only the deletion or denial of an optional one."""
+        """Drops the feed, and fails unless an optional feed was merely deleted or denied."""
         self.feeds = {key: other for key, other in self.feeds.items() if other is not feed}
         if feed.origin.is_required or why.reason not in (*_DELETED, "PERMISSION_DENIED"):
             self.fail(error_of(why))

@@ -48,8 +48,8 @@ async def require_visible(
     """Raises RequestRefused unless the caller has some right on each member. It precedes each
     lookup, so that a denial is the same whether or not a destination exists."""
     for member in members:
-        is_free = member.is_temporary or member.is_advisory or member.name == SCHEDULER
-        if not (is_free or member.is_pattern):
+        needs_no_right = member.is_temporary or member.is_advisory or member.name == SCHEDULER
+        if not (needs_no_right or member.is_pattern):
             virtual = virtual_subscriber(member)
             await api.require_visible(
                 member.name, action, context, is_topic=member.is_topic, subscriber=virtual
@@ -60,6 +60,10 @@ class SendTargets:
     """Resolves destinations to copies for all connections, with a cache per catalog version.
 
     Its methods raise DestinationError and RequestRefused.
+
+    `known` is the fast path, which reads only this node's catalog. `open` is the slow path, which
+    catches up with the cluster and creates what is missing. `is_open` says that this has just been
+    done.
     """
 
     def __init__(self, api: DestinationApi, work: PacedWork) -> None:
@@ -88,7 +92,7 @@ class SendTargets:
         # Searching for several patterns takes too long for one step, so `open` has to pace it.
         if copies is None and sum(member.is_pattern for member in members_of(destination)) <= 1:
             members = completed(self._members(destination, context))
-            return self._find(destination, members, context, is_open=False)
+            return self._build_copies(destination, members, context, is_open=False)
         return copies
 
     async def open(
@@ -110,8 +114,8 @@ class SendTargets:
         self.known(destination, context)  # This discards the results of an older catalog.
         version = self._api.version
         members = await self._work.run(self._members(destination, context))
-        copies = self._find(destination, members, context, is_open=True)
-        if version != self._api.version:
+        copies = self._build_copies(destination, members, context, is_open=True)
+        if version != self._api.version:  # The catalog has changed during the search.
             self._cached.clear()
         if copies is None:
             text = f"{destination} was deleted while it was created"
@@ -124,7 +128,7 @@ class SendTargets:
             if not copy.queue and copy.holding is None:
                 await self._api.open_holding_queue(copy.target, context)
 
-    def _find(
+    def _build_copies(
         self,
         destination: Destination,
         members: list[Destination],
@@ -139,7 +143,7 @@ class SendTargets:
             if (copy := self._copy(namespace, member, is_open=is_open)) is None:
                 return None
             copies.append(copy)
-        caller = context.principal if any(one.is_pattern for one in destination.parts()) else None
+        caller = context.principal if any(part.is_pattern for part in destination.parts()) else None
         found = self._cached[namespace, destination, caller] = tuple(copies)
         return found
 
@@ -147,7 +151,7 @@ class SendTargets:
         self, destination: Destination, context: RequestContext
     ) -> Steps[list[Destination]]:
         """Returns each destination once. A pattern stands for those that the caller may see."""
-        found: dict[Destination, None] = {}
+        members: dict[Destination, None] = {}
         for member in members_of(destination):
             if member.is_advisory or member.name == SCHEDULER:
                 continue
@@ -155,16 +159,19 @@ class SendTargets:
             if member.is_pattern:
                 yield self._api.directory.search_us
                 names = self._api.visible_names(member.name, context, of_topics=member.is_topic)
-            found.update((Destination(member.kind, name), None) for name in names)
-            if len(found) > COPIES_MAX:
+            members.update((Destination(member.kind, name), None) for name in names)
+            if len(members) > COPIES_MAX:
                 text = f"a message may go to {COPIES_MAX} destinations"
                 raise DestinationError(Problem.RESOURCE_LIMIT, text)
-        return list(found)
+        return list(members)
 
     def _copy(self, namespace: str, member: Destination, *, is_open: bool) -> Copy | None:
+        """Returns the member's copy, or None if its queue or topic has yet to be opened."""
         if member.kind is Kind.TOPIC:
             target = self._api.topic_target(namespace, member.name, is_open=is_open)
-            return target and Copy(member, target, "", self._api.holding_target(namespace, target))
+            if target is None:
+                return None
+            return Copy(member, target, "", self._api.holding_target(namespace, target))
         queue = self._queue_name(namespace, member)
         target = self._api.queue_target(namespace, queue)
         if target is None:

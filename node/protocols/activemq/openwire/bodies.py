@@ -31,6 +31,7 @@ _COMPRESSED = b"z"
 _TEXT = BodyType.TEXT
 _BYTES = BodyType.BYTES
 _QUICK_BYTES = 1_024
+_LENGTH_BYTES = 4  # before a text, and before a compressed BytesMessage
 _INFLATED_PIECE_BYTES = 64 << 10
 _INFLATING_US = 250
 
@@ -38,14 +39,16 @@ _INFLATING_US = 250
 def is_quick(message: Message, content: bytes, is_compressed: bool) -> bool:
     """Returns whether `set_body` is cheap, whatever the content holds."""
     if message.body_type is _TEXT:
-        return not is_compressed and (len(content) <= _QUICK_BYTES or content[4:].isascii())
+        return not is_compressed and (
+            len(content) <= _QUICK_BYTES or content[_LENGTH_BYTES:].isascii()
+        )
     return not is_compressed or message.body_type is not _BYTES
 
 
 def set_body(message: Message, content: bytes, is_compressed: bool) -> None:
     """Decodes `content` into `message.body` in one step. Raises JmsError."""
     if message.body_type is _TEXT and not is_compressed:
-        message.body = _standard(content[4:]) if _has_text(content) else None
+        message.body = _standard_utf8(content[_LENGTH_BYTES:]) if _has_text(content) else None
     elif is_compressed and message.body_type in (_TEXT, _BYTES):
         completed(body_steps(message, content, is_compressed))
     else:
@@ -63,7 +66,8 @@ def body_steps(message: Message, content: bytes, is_compressed: bool) -> Steps[N
     if len(content) <= _QUICK_BYTES or not _has_text(content):
         set_body(message, content, False)
     else:
-        message.body = b"".join((yield from converted(content, _standard, 4)))
+        pieces = yield from converted(content, _standard_utf8, _LENGTH_BYTES)
+        message.body = b"".join(pieces)
 
 
 def is_slow_text(message: Message) -> bool:
@@ -71,7 +75,7 @@ def is_slow_text(message: Message) -> bool:
     body = message.body
     if body is None or len(body) <= _QUICK_BYTES or message.body_type is not _TEXT:
         return False
-    return not body.isascii() or 0 in body
+    return not body.isascii() or 0 in body  # Java's UTF-8 encodes NUL in two bytes.
 
 
 def content_of(message: Message) -> bytes | None:
@@ -94,14 +98,14 @@ def is_compressed_body(message: Message) -> bool:
 
 def _has_text(content: bytes) -> bool:
     """Returns False for a null text. Raises JmsError if the length prefix is wrong."""
-    size = int.from_bytes(content[:4], signed=True)
-    following = max(len(content) - 4, 0)
+    size = int.from_bytes(content[:_LENGTH_BYTES], signed=True)
+    following = max(len(content) - _LENGTH_BYTES, 0)
     if size >= 0 and size != following:
         raise bad_message(f"a text of {size} bytes is announced, but {following} follow")
     return size >= 0
 
 
-def _standard(text: bytes) -> bytes:
+def _standard_utf8(text: bytes) -> bytes:
     try:
         return to_utf8(text)
     except ValueError:
@@ -113,8 +117,8 @@ def _inflated_bytes(content: bytes) -> Steps[bytes]:
 
     The client may have compressed the unused end of its buffer too.
     """
-    size = int.from_bytes(content[:4])
-    inflated = b"".join((yield from _inflated(content, 4)))
+    size = int.from_bytes(content[:_LENGTH_BYTES])
+    inflated = b"".join((yield from _inflated(content, _LENGTH_BYTES)))
     if size > len(inflated):
         raise bad_message(f"a body of {size} bytes is announced, but it has {len(inflated)}")
     return inflated[:size]

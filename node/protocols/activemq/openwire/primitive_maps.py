@@ -2,6 +2,9 @@
 
 A map is a four-byte count followed by its entries. An entry is a name, a *tag* byte that gives the
 value's type, and the value. A list has the same form without names.
+
+The bodies of MapMessage and StreamMessage use the same encoding. Large maps are converted by
+generators (`Steps`), which yield their estimated cost in microseconds so that other work can run.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ class _MapReader(WireReader):
         self.java_bytes_left = PROPERTIES_BYTES_MAX  # A map is read in steps instead.
 
     def count(self) -> int:
-        """A null map has the count -1."""
+        """Reads the size of a map or list, and counts it toward VALUES_MAX. Null (-1) gives 0."""
         count: int = max(self.number(INT), 0)
         self.values_left -= count
         if self.values_left < 0:
@@ -106,13 +109,13 @@ class _MapReader(WireReader):
         for _ in range(self.count()):
             if tag == _MAP:
                 self._skip_string(USHORT)
-            inner = self.take(1)[0]
-            if inner in (_MAP, _LIST):
-                self.skip_collection(inner, depth + 1)
-            elif inner in (_STRING, _BIG_STRING):
-                self._skip_string(USHORT if inner == _STRING else INT)
+            item_tag = self.take(1)[0]
+            if item_tag in (_MAP, _LIST):
+                self.skip_collection(item_tag, depth + 1)
+            elif item_tag in (_STRING, _BIG_STRING):
+                self._skip_string(USHORT if item_tag == _STRING else INT)
             else:
-                self.scalar(inner)
+                self.scalar(item_tag)
 
     def _skip_string(self, length: Struct) -> None:
         if not is_java(self.take(self.number(length))):
@@ -138,6 +141,7 @@ def read_body(data: bytes, *, is_map: bool) -> object:
     """
     reader = _MapReader(data)
     values = list[object]()
+    # A map body is one value without a tag, and a stream is a series of tagged values.
     while reader.at < len(data) and not (is_map and values) and len(values) < VALUES_MAX:
         values.append(reader.expanded(_MAP if is_map else reader.take(1)[0]))
     if not values or reader.at < len(data):
@@ -148,7 +152,7 @@ def read_body(data: bytes, *, is_map: bool) -> object:
 def write_body(body: dict[Any, Any] | list[Any]) -> bytes:
     """Reverses `read_body`. Raises ValueError for what such a message cannot hold."""
     if isinstance(body, dict):
-        return _nested_bytes(body)[1:]
+        return _nested_bytes(body)[1:]  # without the tag
     return b"".join(map(_stream_bytes, body))
 
 
@@ -158,11 +162,11 @@ def _nested_bytes(value: Any) -> bytes:
     if not isinstance(value, dict):
         return _value_bytes(value)
     parts = [bytes([_MAP]), INT.pack(len(value))]
-    for name, one in value.items():
+    for name, item in value.items():
         if not isinstance(name, str) or len(name) > _SHORT_STRING_BYTES_MAX:
             raise ValueError("the keys of a map must be short strings")
         encoded = utf_bytes(name)
-        parts += USHORT.pack(len(encoded)), encoded, _nested_bytes(one)
+        parts += USHORT.pack(len(encoded)), encoded, _nested_bytes(item)
     return b"".join(parts)
 
 
@@ -201,7 +205,7 @@ def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
             values[name] = Nested(data[start : reader.at])
         elif tag == _BIG_STRING:
             values[name] = yield from _big_string(reader.take(reader.number(INT)))
-            counted += reader.at - start
+            counted += reader.at - start  # `_big_string` yields its own cost.
         else:
             values[name] = reader.scalar(tag)
         if reader.at - counted >= _STEP_BYTES:
@@ -225,6 +229,7 @@ def write_map(values: Mapping[str, PropertyValue]) -> bytes:
 
 
 def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
+    """Writes a map in steps, and returns the pieces to join."""
     parts = [INT.pack(len(values))]
     spent_us = 0
     for name, value in values.items():
@@ -252,6 +257,7 @@ def _is_collection(data: bytes) -> bool:
 
 
 def _value_bytes(value: Any) -> bytes:
+    """Encodes a value with its tag. A `Nested` that is not valid becomes a byte array."""
     if (number := _TAGS.get(type(value))) is not None:
         tag, layout = number
         return tag + layout.pack(value)

@@ -1,4 +1,9 @@
-"""Sends the messages of a link to ActiveMQ's destinations."""
+"""Sends the messages of a link to ActiveMQ's destinations.
+
+Each message is converted to a JMS message and passed to the *model*, the package
+`activemq.destinations`. `delivery` is its id on the link, and `within` its transaction, if any. A
+result of type `Waiting` is None, or an awaitable that must end before the next message.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,7 @@ class DestinationTarget(TargetTerminus):
     def close(self, is_closed: bool) -> Waiting:
         self._report_accepted()
         wanted = self._link.attach.target
+        # A dynamic target is a temporary destination, which lives as long as its link.
         if isinstance(wanted, p.Target) and wanted.dynamic and self._destination is not None:
             return self._client.model.delete_destination(self._destination)
         return None
@@ -114,11 +120,11 @@ class RelayTarget(DestinationTarget):
         self._exchanges = exchanges
         # The bytes of the last message for `exchanges`, up to the end of its properties. A message
         # that begins with them has the same address, and need not be parsed here.
-        self._passed_start = b""
+        self._exchange_prefix = b""
         self._has_unflushed_sends = False  # to destinations
 
     def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> Waiting:
-        if self._passed_start and payload.startswith(self._passed_start):
+        if self._exchange_prefix and payload.startswith(self._exchange_prefix):
             return self._exchanges.receive(delivery, payload, transaction)
         return super().receive(delivery, payload, transaction)
 
@@ -135,12 +141,12 @@ class RelayTarget(DestinationTarget):
         self, delivery: int, payload: bytes, message: Message, within: Transaction | None
     ) -> Waiting:
         if is_destination(message.properties.to):
-            self._passed_start = b""
+            self._exchange_prefix = b""
             self._has_unflushed_sends = True
             send = partial(super()._send, delivery, payload, message, within)
             return _send_after(self._exchanges.flush(), send)
         _, end = message.spans.get(Section.PROPERTIES, (0, 0))
-        self._passed_start = payload[:end] if end <= _REMEMBERED_BYTES_MAX else b""
+        self._exchange_prefix = payload[:end] if end <= _REMEMBERED_BYTES_MAX else b""
         earlier = super().flush() if self._has_unflushed_sends else None
         self._has_unflushed_sends = False
         send = partial(self._exchanges.receive, delivery, payload, within.id if within else None)

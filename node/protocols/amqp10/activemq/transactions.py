@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import ExitStack, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.api.exchanges.publishing import RoutedMessage
 from node.api.queues.consuming import Consumption
@@ -61,8 +61,10 @@ class LocalTransaction:
         self._buffered.add((message,), ())
 
     def retire(self, retirement: Retirement, consumption: Consumption | None) -> None:
+        """Adds an outcome. `consumption` is None if the model settles the deliveries itself."""
         self._retirements.append(retirement)
         if consumption is not None:
+            # A settlement needs a tag for each delivery, but any numbers do here.
             taken = list(enumerate((consumption, receipt) for receipt in retirement.receipts))
             self._settlements.append(Settlement(taken, disposition_of(retirement.outcome)))
 
@@ -71,7 +73,11 @@ class LocalTransaction:
             self._buffered.failure = DestinationError(Problem.ROLLED_BACK, why)
 
     async def commit(self) -> None:
-        """Ends the transaction in any case. Raises DestinationError."""
+        """Ends the transaction in any case. Raises DestinationError.
+
+        `enlist` turns the outcomes from outside the model into acknowledgements that join the
+        commit. Their sources are told afterwards.
+        """
         try:
             with ExitStack() as stack:
                 try:
@@ -103,6 +109,14 @@ class LocalTransaction:
             await pace.spend(_RETIREMENT_US + _RECEIPT_US * len(retirement.receipts))
 
 
+class _Request(NamedTuple):
+    """A declare or discharge that has not been answered."""
+
+    delivery: int
+    discharged: LocalTransaction | None  # None for a declare
+    commits: bool
+
+
 class CoordinatorTarget(TargetTerminus):
     """Answers the requests of one link in order. The connection does not wait for a commit."""
 
@@ -113,9 +127,7 @@ class CoordinatorTarget(TargetTerminus):
         self._link = link
         self._client = client
         self._open: dict[bytes, LocalTransaction] = {}
-        # The unanswered requests: the delivery id, the transaction to discharge (None for a
-        # declare), and whether to commit.
-        self._waiting: deque[tuple[int, LocalTransaction | None, bool]] = deque()
+        self._waiting: deque[_Request] = deque()
         self._answering: asyncio.Task[None] | None = None
 
     async def receive(self, delivery: int, payload: bytes, transaction: bytes | None) -> None:
@@ -131,6 +143,7 @@ class CoordinatorTarget(TargetTerminus):
                     text = "distributed transactions are not supported"
                     raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
                 case p.Discharge(txn_id=transaction_id, fail=fail):
+                    # Messages of the transaction may still wait on other links.
                     await self._link.peer.pass_backlogs()
                     ended = self._take(transaction_id)
                     if self._link.peer.is_receiving(transaction_id):
@@ -150,13 +163,10 @@ class CoordinatorTarget(TargetTerminus):
 
         The rollbacks run in the answering task, because a timeout must not cut them short.
         """
-        self._waiting = deque(
-            (delivery, ended, commits)
-            for delivery, ended, commits in self._waiting
-            if ended is not None
-        )
+        discharges = [request for request in self._waiting if request.discharged is not None]
+        self._waiting = deque(discharges)
         for transaction_id in list(self._open):
-            self._enqueue(PRESETTLED, self._take(transaction_id))
+            self._enqueue(PRESETTLED, self._take(transaction_id))  # No client awaits an answer.
         return self.flush()
 
     def _take(self, transaction_id: bytes) -> LocalTransaction:
@@ -168,7 +178,7 @@ class CoordinatorTarget(TargetTerminus):
     def _enqueue(
         self, delivery: int, ended: LocalTransaction | None, *, commits: bool = False
     ) -> None:
-        self._waiting.append((delivery, ended, commits))
+        self._waiting.append(_Request(delivery, ended, commits))
         if self._answering is None:
             tasks = self._link.peer.parts.tasks
             self._answering = tasks.start(self._answer_all(), name="coordinator")

@@ -35,6 +35,7 @@ REPLY_KIND = Symbol("x-opt-jms-reply-to")
 JMS_KINDS = (Kind.QUEUE, Kind.TOPIC, Kind.TEMPORARY_QUEUE, Kind.TEMPORARY_TOPIC)
 
 _SMALL_ULONG = 0x53  # the usual format code of a section's descriptor
+_SECTIONS_AT = 3  # in the protocol data, after the protocol's byte and the form
 _WIDE = 0x10  # With this bit in its format code, a value's size has four bytes instead of one.
 _CONTENT_FORMS = (*DATA_FORMS, *TEXT_FORMS, b"\x77\xa0", b"\x77\xb0")
 _REPLY_HEADERS = ("reply-to", "JMSReplyTo")
@@ -42,22 +43,35 @@ _QUEUE_ADDRESS = re.compile(r"/queues/([^/,]{1,800})")
 
 
 def split(payload: bytes, message: Message) -> tuple[bytes, bytes, bytes]:
-    """Returns the protocol data, the value, and the prefix that `Envelope` describes."""
+    """Returns a message's protocol data, its record value, and its prefix.
+
+    The prefix is all that precedes the size of the body's content, by which a publisher recognizes
+    messages that differ only in that content. It is empty unless the message ends with such
+    content.
+    """
     spans = message.spans
-    start, end = spans[message.body_kind] if message.body_kind else (len(payload), len(payload))
+    body_start, body_end = (
+        spans[message.body_kind] if message.body_kind else (len(payload), len(payload))
+    )
     # A section usually consists of 0x00, _SMALL_ULONG, the form, a size and the content.
-    size_at = start + 4
-    form = payload[start + 2 : size_at]
-    if len(message.body) == 1 and payload[start + 1] == _SMALL_ULONG and form in _CONTENT_FORMS:
+    size_at = body_start + 4
+    form = payload[body_start + 2 : size_at]
+    if (
+        len(message.body) == 1
+        and payload[body_start + 1] == _SMALL_ULONG
+        and form in _CONTENT_FORMS
+    ):
         content_at = size_at + (4 if form[1] & _WIDE else 1)
-        value = payload[content_at:end]
-        prefix = payload[:size_at] if end == len(payload) else b""
+        value = payload[content_at:body_end]
+        prefix = payload[:size_at] if body_end == len(payload) else b""
     else:
         form = ENCODED_FORM
-        value = payload[start:end]
+        value = payload[body_start:body_end]
         prefix = b""
     hop_start, hop_end = spans.get(Section.DELIVERY_ANNOTATIONS, (0, 0))
-    data = b"".join((PROTOCOL, form, payload[:hop_start], payload[hop_end:start], payload[end:]))
+    data = b"".join(
+        (PROTOCOL, form, payload[:hop_start], payload[hop_end:body_start], payload[body_end:])
+    )
     return data, value, prefix
 
 
@@ -69,9 +83,10 @@ def data_with_body(payload: bytes, message: Message) -> bytes:
 
 def parse_data(data: bytes) -> tuple[Message, bytes, bytes]:
     """Returns the message, its sections before the footer, and the footer. Raises DecodeError."""
-    sections = data[3:]
+    sections = data[_SECTIONS_AT:]
     message = parse_message(sections)
-    if data[1:3] == COPIED_FORM:
+    form = data[1:_SECTIONS_AT]
+    if form == COPIED_FORM:
         message.check_body()
     elif message.body:
         raise DecodeError("the protocol data has a body")
@@ -92,7 +107,7 @@ def encoded_body(form: bytes, value: bytes) -> bytes:
         return b""
     elif form == ENCODED_FORM:
         body = parse_message(value)
-        if body.spans.keys() <= {body.body_kind}:
+        if body.spans.keys() <= {body.body_kind}:  # It has no section outside the body.
             body.check_body()
             return value
     raise DecodeError("the value does not have the stated form")
@@ -134,8 +149,10 @@ def rabbitmq_reply_address(name: str) -> str:
 def reply_addresses(message: Message) -> tuple[bytes, ...]:
     """Returns every value that some consumer may take for the reply address."""
     values = reply_name(message), *map(message.application_properties.get, _REPLY_HEADERS)
-    texts = [one for one in values if isinstance(one, (str, bytes))]
-    return tuple([one.encode(errors="replace") if isinstance(one, str) else one for one in texts])
+    texts = [value for value in values if isinstance(value, (str, bytes))]
+    return tuple(
+        [value.encode(errors="replace") if isinstance(value, str) else value for value in texts]
+    )
 
 
 def unlisted(replies: tuple[bytes, ...], record: Record) -> list[bytes]:
