@@ -387,9 +387,8 @@ class AmqpChannel:
         if self.has_failed:
             return
         self._phase = _FAILED
-        self._continue_in_task(
-            self._waiting, self._current_method
-        )  # The task releases the channel.
+        # The task releases the channel.
+        self._continue_in_task(self._waiting, self._current_method)
         if error.closes_connection:
             self.connection.fail(error, ids)
             return

@@ -84,9 +84,7 @@ def open_envelope(
         raise frame_error(f"cannot decode the message properties: {error}") from error
     claimed_user = values.get(BasicProperty.USER_ID)
     if claimed_user not in (None, user.encode()):
-        raise precondition_failed(
-            f"user_id property set to '{_shown(claimed_user)}' but authenticated user was '{user}'"
-        )
+        raise _wrong_user(claimed_user, user)
 
     routing_keys: tuple[str, ...] = (routing_key,)
     extra_keys = None
@@ -105,11 +103,9 @@ def open_envelope(
     has_bcc = "BCC" in table
     if has_bcc:
         del table["BCC"]
-        fields = raw_fields(values[BasicProperty.HEADERS])
-        values[BasicProperty.HEADERS] = b"".join(raw for name, raw in fields if name != b"BCC")
+        values[BasicProperty.HEADERS] = _without_bcc(values[BasicProperty.HEADERS])
     if asks_for_direct_reply or has_bcc:
         properties = join_properties(values)
-
     record = _record_of(values, table)
     record.subject = routing_key
     if extra_keys is not None:
@@ -146,6 +142,16 @@ def _parse_method(method: bytes) -> tuple[str, str, int]:
     except UnicodeDecodeError as error:
         raise precondition_failed("exchange names and routing keys must be UTF-8") from error
     return exchange, routing_key, flags
+
+
+def _wrong_user(claimed: bytes | None, user: str) -> Exception:
+    return precondition_failed(
+        f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
+    )
+
+
+def _without_bcc(encoded_table: bytes) -> bytes:
+    return b"".join(raw for name, raw in raw_fields(encoded_table) if name != b"BCC")
 
 
 def _listed_keys(table: FieldTable, name: str) -> list[str]:

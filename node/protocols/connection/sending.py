@@ -73,9 +73,8 @@ class SendingBudget:
         self.is_tight = False
         self._high_bytes = int(SENDING_BYTES_HIGH * scale)
         self._all_output = TransitBytes(int(SENDING_BYTES_MAX * scale))
-        self._large_output = TransitBytes(
-            sys.maxsize
-        )  # only senders with LARGE_OUTPUT_BYTES or more
+        # This counts only senders with LARGE_OUTPUT_BYTES or more.
+        self._large_output = TransitBytes(sys.maxsize)
         self._waiting: dict[Sender, Risk] = {}  # in order of arrival
         # For each sender with unread output, its `read_bytes` and the time at its last progress.
         self._progress: dict[Sender, tuple[int, float]] = {}
