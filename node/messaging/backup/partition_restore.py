@@ -2,6 +2,9 @@
 
 A response tells how far the partitions have got, and the caller repeats a request until it is
 stored. A request without records or state only returns that progress.
+
+An import appends the records, *stages* the partition's state in parts, and ends with FinishImport,
+which installs that state. An *instance* is a topic in a shared Raft group, whose replica is `host`.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class PartitionRestore:
     async def _partition(
         self, local: LocalReplica, request: pb.ImportPartitionRequest
     ) -> pb.ImportPartitionResponse:
+        """Performs those steps of an import for which the request has data."""
         if not local.store.machine.imports.is_complete:
             self._require_hidden(local.topic)
             if request.batches or request.state:
@@ -95,12 +99,12 @@ class PartitionRestore:
         missing = []
         try:
             async for instance in PacedItems(request.instances, _TOPICS_PER_STEP):
-                if instance.state and await self._import_new(bulk, host, instance):
+                if instance.state and await self._import_unloaded(bulk, host, instance):
                     continue
                 if not _is_imported(store, instance.number):
                     missing.append(instance.number)
                     if instance.state:
-                        await self._import_instance(writer, store, instance)
+                        await self._load_and_import(writer, store, instance)
             await bulk.send()
             await writer.flush()
             is_complete = all(_is_imported(store, number) for number in missing)
@@ -110,7 +114,7 @@ class PartitionRestore:
             is_complete = False  # An earlier attempt has stored some of the same batches.
         return pb.ImportInstancesResponse(is_complete=is_complete)
 
-    async def _import_new(
+    async def _import_unloaded(
         self, bulk: BulkWriter, host: LocalReplica, instance: pb.BackupInstance
     ) -> bool:
         """Imports an empty instance without loading it. Returns False if that is not possible."""
@@ -123,7 +127,7 @@ class PartitionRestore:
         filling, digest = filling_commands(instance)
         return await bulk.add_import(topic, [*filling, commands.FinishImport(UNSTAMPED, digest)])
 
-    async def _import_instance(
+    async def _load_and_import(
         self, writer: CommandWriter, store: SharedStore, instance: pb.BackupInstance
     ) -> None:
         if self._catalog.topic(instance.number) is None:
@@ -154,7 +158,8 @@ class PartitionRestore:
         for _ in range(_BACKLOG_PAUSES_MAX):
             counters = self._catalog.shared.counters
             notices = counters.next_notices[slot] - counters.first_notices[slot]
-            if max(len(store.awake) - len(store.held), notices // 2) <= _BACKLOG_MAX:
+            awaiting_load = len(store.awake) - len(store.held)
+            if max(awaiting_load, notices // 2) <= _BACKLOG_MAX:
                 return
             await asyncio.sleep(_BACKLOG_PAUSE_S)
 

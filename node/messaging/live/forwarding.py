@@ -33,6 +33,7 @@ GAPS = peer_method("live.gaps", pb.LiveGaps, Empty)
 ATTEMPT_S = 1.0
 TOPICS_MAX = 256  # Further ones are reported as a gap in all topics of their namespace.
 _PAUSE_S = 0.5
+_ALL_TOPICS = ""
 
 
 @dataclass(slots=True, eq=False)
@@ -75,6 +76,8 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         self._answer_valid_until = 0.0
 
     def submit(self, message: LiveMessage, done: Counted | None) -> None:
+        """Queues a message, or drops it if the link is full. `done` gets the number of deliveries,
+        or 0 at once if the node is not answering."""
         parcel = _Forwarded(size_of(message), self._now(), False, message, done)
         if not self.used_bytes:  # The node may have returned since the latest attempt.
             self.is_answered = True
@@ -98,7 +101,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         space = None
         for parcel in batch:
             message = parcel.message
-            if message.space != space:
+            if message.space != space:  # Consecutive messages of one space share a run.
                 space = message.space
                 run = request.runs.add(kind=space.kind, namespace=space.namespace)
             run.topics.append(message.topic)
@@ -107,7 +110,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
 
     def _answered(self, batch: Sequence[_Forwarded], response: pb.LiveForwardResponse) -> None:
         self._counters.live_forwarded_messages += len(batch)
-        self._keep_quiet([batch[position] for position in response.in_empty_space])
+        self._mark_quiet([batch[position] for position in response.in_empty_space])
         for parcel, count in zip(batch, response.counts, strict=True):
             self._end(parcel)
             if not count and parcel.message.on_unmatched is not None:
@@ -117,7 +120,7 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
     def _unanswered(self, parcels: Sequence[_Forwarded], error: PeerError) -> None:
         is_older_release = error.code == "UNIMPLEMENTED"
         if is_older_release:
-            self._keep_quiet(parcels)
+            self._mark_quiet(parcels)
         for parcel in parcels:
             if is_older_release:
                 self._end(parcel)
@@ -128,10 +131,13 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
     def _stopped(self, parcel: _Forwarded) -> None:
         self._drop(parcel)
 
-    def _keep_quiet(self, parcels: Sequence[_Forwarded]) -> None:
+    def _mark_quiet(self, parcels: Sequence[_Forwarded]) -> None:
+        """Marks the spaces of these messages as quiet, and forgets the marks that have expired."""
         if parcels:
             now = self._now()
-            self._quiet_until = {one: at for one, at in self._quiet_until.items() if at > now}
+            self._quiet_until = {
+                space: until for space, until in self._quiet_until.items() if until > now
+            }
             for parcel in parcels:
                 self._quiet_until[parcel.message.space] = self._answer_valid_until
 
@@ -169,7 +175,7 @@ class GapReporter:
             return
         key = message.space.namespace, message.topic
         if key not in self._missed and len(self._missed) >= TOPICS_MAX:
-            key = message.space.namespace, ""
+            key = message.space.namespace, _ALL_TOPICS
         self._missed[key] = max(published_at, self._missed.get(key, published_at))
         if not self._is_reporting:
             with suppress(TaskGroupClosing):
@@ -198,5 +204,6 @@ class GapReporter:
             await self._cluster.calls.ask(via, GAPS, request, timeout_s=2 * ATTEMPT_S)
         except PeerError:
             return False
+        # Gaps that were noted during the call stay for the next report.
         self._missed = {key: at for key, at in self._missed.items() if sent.get(key) != at}
         return True

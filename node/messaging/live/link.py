@@ -1,6 +1,9 @@
 """Carries messages that are only in memory to another node: batched, in order, and at most once.
 
 Live messages and those of transient queues travel this way.
+
+A subclass counts each new parcel with `_fits`, and appends it to `_waiting[node_id]`, which starts
+`_send_next`. It builds the requests, and must call `_end` for every parcel in the end.
 """
 
 from __future__ import annotations
@@ -51,8 +54,8 @@ class OrderedLink(ABC, Generic[P, Q, R]):
         method: PeerMethod[Q, R],
         hold_s: float,
     ) -> None:
-        self.used_bytes = 0
-        self.is_answered = True  # whether the latest attempt was
+        self.used_bytes = 0  # of the parcels that have not ended
+        self.is_answered = True  # whether the node has answered the latest attempt
         self._node_id = node_id
         self._calls = cluster.calls
         self._method = method
@@ -136,16 +139,20 @@ class OrderedLink(ABC, Generic[P, Q, R]):
                 )
             except PeerError as error:
                 self._end_attempt(is_answered=False)
-                self._unanswered([one for one in (*batch, *waiting) if not one.is_ended], error)
-                remaining = [parcel for parcel in waiting if not parcel.is_ended]
-                waiting.clear()
-                waiting.extend(remaining)
+                self._give_up_some(batch, waiting, error)
                 if all(parcel.is_ended for parcel in batch):
                     return
                 await asyncio.sleep(RETRY_S)
             else:
                 self._end_attempt(is_answered=True)
                 return self._answered(batch, response)
+
+    def _give_up_some(self, batch: list[P], waiting: deque[P], error: PeerError) -> None:
+        """Lets the subclass end parcels after a failure, and removes those from `waiting`."""
+        self._unanswered([parcel for parcel in (*batch, *waiting) if not parcel.is_ended], error)
+        remaining = [parcel for parcel in waiting if not parcel.is_ended]
+        waiting.clear()
+        waiting.extend(remaining)
 
     def _end_attempt(self, *, is_answered: bool) -> None:
         self.is_answered = is_answered
@@ -168,7 +175,8 @@ class LatestAnswers(Generic[R]):
         return answer if sequence <= latest_sequence else None
 
     def remember(self, token: bytes, sequence: int, answer: R) -> None:
-        self._latest.pop(token, None)
+        self._latest.pop(token, None)  # This keeps the senders in the order of their latest use.
         self._latest[token] = sequence, answer
         if len(self._latest) > _SENDERS_MAX:
-            del self._latest[next(iter(self._latest))]
+            least_recent = next(iter(self._latest))
+            del self._latest[least_recent]

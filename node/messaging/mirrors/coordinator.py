@@ -5,6 +5,9 @@ DRAINING   A planned promotion copies what is left. A forced one skips this phas
 HALTING    The partitions stop accepting copied commands (see promotion.py).
 RELEASING  The topics become writable, after which the mirror is PROMOTED.
 DELETING   The `Tidier` removes the mirror's remains.
+
+A mirror has a `peer_cluster_id` only if its source is a quorumq cluster. `run.whole` is the
+progress that the status shows for the mirror as a whole.
 """
 
 from __future__ import annotations
@@ -80,7 +83,8 @@ class MirrorCoordinator:
         async with TaskGroup("mirrors") as tasks:
             while True:
                 await self._context.until(lambda: wanted().keys() != running.keys())
-                if ended := [running.pop(key) for key in list(running) if key not in wanted()]:
+                ended = [running.pop(key) for key in list(running) if key not in wanted()]
+                if ended:
                     for task in ended:
                         task.cancel()
                     await asyncio.wait(ended)
@@ -90,7 +94,8 @@ class MirrorCoordinator:
 
     async def _serve(self, row: StoredMirror) -> None:
         run = MirrorRun(self.tools, row)
-        # The stored position tells whether a quorumq source has been listed.
+        # Another kind of broker counts as being copied until its driver says otherwise. For a
+        # quorumq source, the status derives that from the stored position.
         run.whole.is_copying = row.phase in COPYING_PHASES and not row.peer_cluster_id
         if row.phase is MirrorPhase.DELETING and run.config.source:
             with suppress(SourceError, RequestRefused):
@@ -126,20 +131,7 @@ class MirrorCoordinator:
         """Does the work of the mirror's phase, which may end with the change to the next phase."""
         row = run.row
         if row.phase in COPYING_PHASES:
-            report = MirrorPromotion.FromString(row.promotion)
-            try:
-                await self.driver_of(run.config).copy(run)
-                await review_ended_drain(run, report)
-            except PromotionStuck as stuck:
-                await self._cancel_promotion(row, str(stuck))
-                return
-            assert run.is_draining, f"mirror {row.name} has stopped copying"
-            report.complete_until_ms = self._context.now_ms()
-            if run.has_no_copies:
-                report.notes.add(message=NOTHING_MATCHES)
-            report.notes.extend((await self.tools.board.everywhere(row)).mirror.notices)
-            promotion = report.SerializeToString()
-            await self._context.change(row, phase=MirrorPhase.HALTING, promotion=promotion)
+            await self._copy_until_drained(run)
         elif row.phase is MirrorPhase.PAUSED and not row.peer_cluster_id:
             run.whole.behind_since_ms = self._context.now_ms()  # Nothing asks the source.
         elif row.phase is MirrorPhase.PAUSED:
@@ -148,6 +140,26 @@ class MirrorCoordinator:
             await self.promoter.halt(row)
         elif row.phase is MirrorPhase.RELEASING:
             await self.promoter.release(row)
+
+    async def _copy_until_drained(self, run: MirrorRun) -> None:
+        """Runs the driver, which returns only when a planned promotion has copied everything. Then
+        it completes the promotion's report and begins to halt."""
+        row = run.row
+        report = MirrorPromotion.FromString(row.promotion)
+        try:
+            await self.driver_of(run.config).copy(run)
+            await review_ended_drain(run, report)
+        except PromotionStuck as stuck:
+            await self._cancel_promotion(row, str(stuck))
+            return
+        assert run.is_draining, f"mirror {row.name} has stopped copying"
+        report.complete_until_ms = self._context.now_ms()
+        if run.has_no_copies:
+            report.notes.add(message=NOTHING_MATCHES)
+        progress = await self.tools.board.everywhere(row)
+        report.notes.extend(progress.mirror.notices)
+        promotion = report.SerializeToString()
+        await self._context.change(row, phase=MirrorPhase.HALTING, promotion=promotion)
 
     async def _cancel_promotion(self, row: StoredMirror, problem: str) -> None:
         """Returns to copying, whereupon the driver makes the source writable again."""
@@ -175,20 +187,23 @@ class Tidier:
         """Tidies up whenever something is due, until the mirror is gone."""
         catalog = self._catalog
         number = run.row.number
-        examined = (0, 0)  # the last set-aside topic that was checked for being empty
+        examined: _SetAside = (0, 0)  # the last topic that was checked for being empty
         early_ms = run.keep_deleted_ms - KEEP_EMPTY_MS  # how much earlier an empty one is deleted
         while number in catalog.mirrors:
             now_ms = self._context.now_ms()
-            following = catalog.set_aside_until(number, _TOPICS_PER_STEP, examined)
+            unexamined = catalog.set_aside_until(number, _TOPICS_PER_STEP, examined)
+            due_if_empty = [
+                (until_ms, topic) for until_ms, topic in unexamined if until_ms - early_ms <= now_ms
+            ]
             if needs_tidying(catalog, run.current, now_ms):
                 await self._tidy(number)
-            elif due := [place for place in following if place[0] - early_ms <= now_ms]:
-                await ask_all(due, self._delete_if_empty)
-                examined = due[-1]
+            elif due_if_empty:
+                await ask_all(due_if_empty, self._delete_if_empty)
+                examined = due_if_empty[-1]
             else:
-                times_ms = [until_ms for until_ms, _ in catalog.set_aside_until(number, 1)]
-                times_ms += [until_ms - early_ms for until_ms, _ in following[:1]]
-                await self._wait(run, min(times_ms, default=None))
+                next_deletion = [until_ms for until_ms, _ in catalog.set_aside_until(number, 1)]
+                next_check = [until_ms - early_ms for until_ms, _ in unexamined[:1]]
+                await self._wait(run, min(next_deletion + next_check, default=None))
 
     async def _tidy(self, number: int) -> None:
         pause_s = SLOW_RETRY_S
@@ -202,7 +217,8 @@ class Tidier:
         count = run.current.set_aside_topics
         wait_s = None
         if until_ms is not None:
-            wait_s = min(max((until_ms - self._context.now_ms()) / 1000, SLOW_RETRY_S), _WAIT_S_MAX)
+            remaining_s = (until_ms - self._context.now_ms()) / 1000
+            wait_s = min(max(remaining_s, SLOW_RETRY_S), _WAIT_S_MAX)
         await self._context.until(lambda: run.current.set_aside_topics != count, wait_s)
 
     async def _delete_if_empty(self, set_aside: _SetAside) -> None:
@@ -222,8 +238,8 @@ class Tidier:
         await local.group.read_index()
         machine = local.store.machine
         topic = self._catalog.topic(local.topic)
-        first = 0
+        first_unconsumed = 0
         if topic is not None and settings_of(topic).retention_consumed:
             rows = self._catalog.consuming_subscriptions(topic.number)
-            first = min((machine.done_below(row.source_id) for row in rows), default=0)
-        return BoolValue(value=not machine.count_records(first, machine.next_offset))
+            first_unconsumed = min((machine.done_below(row.source_id) for row in rows), default=0)
+        return BoolValue(value=not machine.count_records(first_unconsumed, machine.next_offset))

@@ -1,4 +1,8 @@
-"""Collects how far each part of a mirror has got, from the nodes that copy the parts."""
+"""Collects how far each part of a mirror has got, from the nodes that copy the parts.
+
+A mirror's tasks restart whenever its `revision` changes, so parts of an earlier revision may still
+be listed. Only a mirror whose source is a quorumq cluster has a `peer_cluster_id`.
+"""
 
 from __future__ import annotations
 
@@ -123,28 +127,39 @@ class ProgressBoard:
 
         nodes = [one.node_id for one in cluster.catalog.members() if router.reaches(one.node_id)]
         answers = [answer for answer in await ask_each(nodes, ask) if answer is not None]
-        total = own.ProgressResponse()
-        mirrors = [answer.mirror for answer in answers]
-        for answer in answers:
-            total.group_ids.extend(answer.group_ids)
-            total.current_group_ids.extend(answer.current_group_ids)
-            total.final_group_ids.extend(answer.final_group_ids)
-        total.copied_at_ms = max(answer.copied_at_ms for answer in answers)
-        total.complete_until_ms = min(answer.complete_until_ms for answer in answers)
-        status = total.mirror
-        status.lag_records = sum(mirror.lag_records for mirror in mirrors)
-        status.lag_ms = max(mirror.lag_ms for mirror in mirrors)
-        status.is_copying = any(mirror.is_copying for mirror in mirrors)
-        status.is_copying |= total.copied_at_ms > total.complete_until_ms
+        total = _combined(answers)
         if row.phase is MirrorPhase.PAUSED and not total.group_ids:
             total.complete_until_ms = 0  # Nothing has asked the source since the pause.
         elif row.peer_cluster_id:
             total.complete_until_ms -= _UNNOTICED_MS
-        status.problems.extend(_notes((n.subject, n.message) for m in mirrors for n in m.problems))
-        status.notices.extend(_notes((n.subject, n.message) for m in mirrors for n in m.notices))
-        parts = (part for mirror in mirrors for part in mirror.parts)
-        status.parts.extend(sorted(parts, key=lambda p: (-p.lag_ms, p.subject))[:LISTED_MAX])
         return total
+
+
+def _combined(answers: list[own.ProgressResponse]) -> own.ProgressResponse:
+    """Merges the answers of the nodes, and lists the parts that lag most."""
+    total = own.ProgressResponse()
+    for answer in answers:
+        total.group_ids.extend(answer.group_ids)
+        total.current_group_ids.extend(answer.current_group_ids)
+        total.final_group_ids.extend(answer.final_group_ids)
+    total.copied_at_ms = max(answer.copied_at_ms for answer in answers)
+    total.complete_until_ms = min(answer.complete_until_ms for answer in answers)
+
+    mirrors = [answer.mirror for answer in answers]
+    status = total.mirror
+    status.lag_records = sum(mirror.lag_records for mirror in mirrors)
+    status.lag_ms = max(mirror.lag_ms for mirror in mirrors)
+    is_behind_latest_copy = total.copied_at_ms > total.complete_until_ms
+    status.is_copying = is_behind_latest_copy or any(mirror.is_copying for mirror in mirrors)
+
+    problems = (note for mirror in mirrors for note in mirror.problems)
+    status.problems.extend(_notes((note.subject, note.message) for note in problems))
+    notices = (note for mirror in mirrors for note in mirror.notices)
+    status.notices.extend(_notes((note.subject, note.message) for note in notices))
+    parts = [part for mirror in mirrors for part in mirror.parts]
+    parts.sort(key=lambda part: (-part.lag_ms, part.subject))
+    status.parts.extend(parts[:LISTED_MAX])
+    return total
 
 
 def _notes(notes: Iterable[tuple[str, str]]) -> list[pb.MirrorNote]:

@@ -4,6 +4,11 @@ There are three steps. *Halting* makes sure that no further copied command arriv
 commits the open transactions whose commit decision has reached all their partitions. *Releasing*
 aborts the others and gives each partition its local ids. Each step ends in all partitions before
 the next begins, and a later leader of the controller may repeat it.
+
+In a *failback*, the topics return to a cluster that once handed them over. That cluster still has
+the *outgoing* mirror of the hand-over, which keeps them read-only.
+
+A `host` is the replica of a Raft group, which is one dedicated partition or many shared topics.
 """
 
 from __future__ import annotations
@@ -29,7 +34,8 @@ from node.store.replica.shared_store import SharedStore
 from node.v1 import mirror_feed_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 
-_TOPICS_PER_STEP = 32
+_TOPICS_PER_STEP = 256
+_SHARED_TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 16
 _AT_ONCE = 64
 _ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # the id of a topic or a subscription
@@ -65,13 +71,13 @@ class Promoter:
         context = self._context
         await context.spread()  # By an older catalog, a node would not route to the topics.
         await self._end_hand_overs(row)
-        for topics in slices(catalog.dedicated_copies(row.number), 8 * _TOPICS_PER_STEP):
-            group_ids = [one for topic in topics for one in topic.group_ids]
-            await self._release(row, group_ids, [topic.number for topic in topics])
+        for topics in slices(catalog.dedicated_copies(row.number), _TOPICS_PER_STEP):
+            group_ids = [group_id for topic in topics for group_id in topic.group_ids]
+            await self._release_topics(row, group_ids, [topic.number for topic in topics])
 
         async def release_shared(slot: int) -> None:
-            while numbers := catalog.shared_copies(row.number, slot, _TOPICS_PER_STEP):
-                await self._release(row, [context.shared_group_ids[slot]], numbers)
+            while numbers := catalog.shared_copies(row.number, slot, _SHARED_TOPICS_PER_STEP):
+                await self._release_topics(row, [context.shared_group_ids[slot]], numbers)
 
         await ask_each(range(len(context.shared_group_ids)), release_shared)
         await context.resume_expiry(row)
@@ -99,13 +105,16 @@ class Promoter:
         if (theirs.namespaces, theirs.pattern) == (own.namespaces, own.pattern):
             return True
         handed = selection_of(outgoing.config)
-        async for number in PacedItems(self._context.copies(row.number), 8 * _TOPICS_PER_STEP):
+        async for number in PacedItems(self._context.copies(row.number), _TOPICS_PER_STEP):
             topic = self._catalog.topic(number)
+            # The copy is tested as the ordinary topic that it is about to become.
             if topic is not None and handed.has_topic(replace(topic, mirror=0)):
                 return True
         return False
 
-    async def _release(self, row: StoredMirror, group_ids: list[int], numbers: list[int]) -> None:
+    async def _release_topics(
+        self, row: StoredMirror, group_ids: list[int], numbers: list[int]
+    ) -> None:
         step = pb.PromotionStep(mirror=row.number, catalog_version=self._catalog.version)
         step.topics.extend(numbers)
         await for_each(group_ids, lambda one: self._context.ask(one, self._promote, step), _AT_ONCE)
@@ -116,6 +125,7 @@ class Promoter:
     async def _halt_here(
         self, host: LocalReplica, step: pb.PromotionStep
     ) -> pb.PromotionStepResult:
+        """Waits for the catalog in which the mirror is halting, which stops the copying here."""
         await self._context.require_catalog(host, step.catalog_version)
         return pb.PromotionStepResult(has_decisions=bool(await self._topics_to_judge(host, step)))
 
@@ -127,14 +137,15 @@ class Promoter:
         row = await self._mirror_in_phase(step, MirrorPhase.HALTING)
         writer = MirrorWriter(self._context, row, host)
         for number in await self._topics_to_judge(host, step):
-            machine = self._local(host, number).store.machine
+            machine = self._replica_of_topic(host, number).store.machine
             for key, places in list(machine.mirror.decisions.items()):
                 if (unfinished := machine.transactions.open.get(key)) is None:
                     continue
                 ref = unfinished.ref
-                if all([await self._places.has_transaction(row, one, ref) for one in places]):
-                    ending = EndTransaction(OWN_STAMP, ref, True)
-                    await writer.command(self._local(host, number), ending)
+                has_work = [await self._places.has_transaction(row, place, ref) for place in places]
+                if all(has_work):
+                    ending = EndTransaction(OWN_STAMP, ref, commit=True)
+                    await writer.command(self._replica_of_topic(host, number), ending)
         await writer.flush()
         return pb.PromotionStepResult()
 
@@ -146,7 +157,7 @@ class Promoter:
         numbers = step.topics if isinstance(host.store, SharedStore) else [host.topic]
         for topic in filter(None, map(self._catalog.topic, numbers)):
             if topic.mirror == row.number:
-                local = self._local(host, topic.number)
+                local = self._replica_of_topic(host, topic.number)
                 await writer.command(local, self._promote_command(row, local, topic.source_id))
         await writer.flush()
         return pb.PromotionStepResult()
@@ -165,12 +176,12 @@ class Promoter:
         async for number in PacedItems(awake, _LOADS_PER_STEP):
             topic = self._catalog.topic(number)
             if topic is not None and topic.mirror == step.mirror and not topic.kept_until_ms:
-                machine = self._local(host, number).store.machine
+                machine = self._replica_of_topic(host, number).store.machine
                 if machine.mirror.decisions.keys() & machine.transactions.open.keys():
                     numbers.append(number)
         return numbers
 
-    def _local(self, host: LocalReplica, number: int) -> LocalReplica:
+    def _replica_of_topic(self, host: LocalReplica, number: int) -> LocalReplica:
         if not isinstance(host.store, SharedStore):
             return host
         instances = self._context.router.instances
@@ -183,18 +194,12 @@ class Promoter:
         catalog = self._catalog
         machine = local.store.machine
         ids = {one.source_id: one.subscription_id for one in catalog.subscriptions_of(local.topic)}
-        # Origins identify the dead letters that a partition has stored. Before that version, a
-        # sender that lags at a forced promotion reuses their numbers for other dead letters.
+        # Origins identify the dead letters that a partition has stored. Before features.ARRIVALS,
+        # a sender that lags at a forced promotion reuses their numbers for other dead letters.
         report = MirrorPromotion.FromString(row.promotion)
         keeps_origins = not report.is_forced or report.machine_version >= features.ARRIVALS
-        texts = [text for key, _ in machine.origins.items() for text in (key[0], key[2])]
-        if (departing := machine.redrives.departing) is not None:
-            texts += departing.topic_id, departing.subscription_id
         if keeps_origins:
-            for text in texts:
-                local_text = _ID.sub(lambda match: self._local_id(row, match[0]), text)
-                if local_text != text:
-                    ids[text] = local_text
+            ids.update(self._translated_references(row, local))
         producers = machine.producers.items() if catalog.producer_count else ()
         named = {old: catalog.copied_producer_id(row.number, old) for old, _ in producers}
         producer_ids = {old: new for old, new in named.items() if new}
@@ -210,6 +215,20 @@ class Promoter:
             keeps_origins=keeps_origins,
             source_topic_id=source_id,
         )
+
+    def _translated_references(self, row: StoredMirror, local: LocalReplica) -> dict[str, str]:
+        """Finds the source's ids in a partition's origins and in its running redrive. Returns each
+        text that contains any, with its equivalent in local ids."""
+        machine = local.store.machine
+        texts = [text for key, _ in machine.origins.items() for text in (key[0], key[2])]
+        if (departing := machine.redrives.departing) is not None:
+            texts += departing.topic_id, departing.subscription_id
+        translated = {}
+        for text in texts:
+            local_text = _ID.sub(lambda match: self._local_id(row, match[0]), text)
+            if local_text != text:
+                translated[text] = local_text
+        return translated
 
     def _local_id(self, row: StoredMirror, source_id: str) -> str:
         if topic := self._catalog.copied_topic(row.number, source_id):

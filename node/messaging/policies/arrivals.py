@@ -58,25 +58,22 @@ class ArrivalEstimator:
         policies = matching.policies_of(self._catalog)
         before = None if expected is None else matching.PolicySet(expected)
         estimate = self._estimator.begin(before, policies, is_passive=True)
-        if before is not None:
-            others = policies.without(before)
-            # Even a harmless policy can displace the one that keeps a queue's dead letters.
-            may_displace = bool(others) and before.sets(*precedence.DEAD_LETTER_FIELDS)
-            if not (may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)):
-                return estimate.impact
-        listing_deadline = Deadline(deadline.left_s() / 2)
+        if before is not None and not _may_remove_more(policies, before):
+            return estimate.impact
+        listing_deadline = Deadline(deadline.left_s() / 2)  # The other half is for the leaders.
+        unexamined_topics = count
         shared_questions = 0
         async for number in PacedItems(numbers, matching.MATCHED_PER_TURN):
             if shared_questions >= SHARED_QUESTIONS_MAX or not listing_deadline.left_s():
                 break
-            count -= 1
+            unexamined_topics -= 1
             if (topic := self._catalog.topic(number)) is not None:
                 questions_before = len(estimate.questions)
                 await self._estimator.add_with_queues(estimate, topic)
                 if topic.is_shared:
                     shared_questions += len(estimate.questions) - questions_before
-        if count > 0:
-            estimate.leave_out(count, may_lose=True)
+        if unexamined_topics > 0:
+            estimate.leave_out(unexamined_topics, may_lose=True)
         await self._estimator.ask_leaders(estimate, deadline)
         return _concluded(estimate)
 
@@ -88,7 +85,7 @@ class ArrivalEstimator:
             topic = None if row is None else catalog.topic(row.topic)
             if row is None or topic is None:
                 continue
-            expiry = self._values(row).get("idle_expiry_ms")
+            expiry = self._effective_values(row).get("idle_expiry_ms")
             rules = queue_settings(row.settings).rules
             if expiry or (rules and rules.auto_delete):
                 request = PartitionImpactRequest(subscription_id=row.subscription_id)
@@ -114,10 +111,10 @@ class ArrivalEstimator:
             else:
                 resource.deleted_messages = backlog.messages
                 resource.deleted_bytes = backlog.size
-            # Even an empty queue may receive messages at the source.
-            estimate.impact.may_delete_data |= (
-                not is_dead_lettered or resource in estimate.endangered
-            )
+            # Even an empty queue may receive messages at the source. Dead letters are endangered
+            # if they go to a queue with limits.
+            if not is_dead_lettered or resource in estimate.endangered:
+                estimate.impact.may_delete_data = True
         return estimate.concluded()
 
     def _add_limits(
@@ -138,18 +135,20 @@ class ArrivalEstimator:
             if _expires_sooner(here, at_source):
                 resource.settings.append(_TTL)
             return "dead_letter_exchange" in here  # Its target is checked once the queue exists.
-        resource.settings.extend(self._retention(topic, config))
-        here = self._values(row)
+        resource.settings.extend(self._stricter_retention(topic, config))
+        here = self._effective_values(row)
         is_sooner = _expires_sooner(here, at_source)
         if resource.settings or _TTL not in here:
-            return False
+            return False  # Retention makes no dead letters, and nothing expires without a TTL.
+        # Estimating a change from no settings to the present ones shows where expired messages go.
         request = self._estimator.subscription_change(estimate, resource, topic, row, ({}, here))
         is_dead_lettered = request is not None and request.keeps_expired
-        if is_sooner or ("dead_letter_exchange" in at_source and not is_dead_lettered):
+        only_source_keeps_expired = "dead_letter_exchange" in at_source and not is_dead_lettered
+        if is_sooner or only_source_keeps_expired:
             resource.settings.append(_TTL)
         return is_dead_lettered
 
-    def _retention(self, topic: Topic, source: QueueConfig) -> list[str]:
+    def _stricter_retention(self, topic: Topic, source: QueueConfig) -> list[str]:
         """Returns the limits of a topic that can delete a backlog before the source would."""
         settings = effective_settings(self._catalog, topic)
         names = ["retention_bytes"] if settings.retention_bytes else []
@@ -160,9 +159,17 @@ class ArrivalEstimator:
             names.append("retention_ms")
         return names
 
-    def _values(self, row: Subscription) -> precedence.Settings:
+    def _effective_values(self, row: Subscription) -> precedence.Settings:
         matched = matching.policies_of(self._catalog).matching(queue_subject(self._catalog, row))
         return subscription_values(self._catalog, row, matched)
+
+
+def _may_remove_more(policies: matching.PolicySet, expected: matching.PolicySet) -> bool:
+    """Returns whether the policies other than the expected ones can cause a loss."""
+    others = policies.without(expected)
+    # Even a harmless policy can displace the one that keeps a queue's dead letters.
+    may_displace = bool(others) and expected.sets(*precedence.DEAD_LETTER_FIELDS)
+    return may_displace or others.sets(*REMOVING_FIELDS, *precedence.DEAD_LETTER_FIELDS)
 
 
 def _expires_sooner(here: precedence.Settings, there: precedence.Settings) -> bool:

@@ -2,6 +2,10 @@
 
 These functions answer the questions of impact.py, and change nothing. A request has only the limits
 that become stricter. Each result names the settings that would remove something.
+
+A queue has not yet read the records from its `cursor` on. The unsettled records below the cursor
+are in *rows*, either `waiting` for a delivery or leased to a consumer. A row's `bits` has one bit
+for each of its records.
 """
 
 from __future__ import annotations
@@ -9,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from fractions import Fraction
 from itertools import islice
+from typing import NamedTuple
 
 from node.base.records.ingest import FEATURES
 from node.base.work.steps import slices
@@ -98,6 +103,12 @@ def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
     )
 
 
+class _RecordCounts(NamedTuple):
+    aged: int  # expired by the new TTL
+    overdue: int  # expired only by their own deadline
+    delayed: int  # Their TTL has not begun.
+
+
 async def passive_queue_losses(
     catalog: TopicCatalog, local: LocalReplica, request: PartitionImpactRequest
 ) -> pb.ResourceImpact:
@@ -114,32 +125,22 @@ async def passive_queue_losses(
         ttl_end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
     mean_size = _mean_size(store, queue)
     pending = queue.pending_records(machine.stable_offset)
-    aged = live_records(store, queue.cursor, ttl_end)  # expired by the new TTL
-    overdue = 0  # expired only by their own deadline
-    delayed = 0
-    rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
-    for some in slices(rows, _ROWS_PER_STEP):
-        for row in some:
-            if isinstance(row, Waiting) and row.due_at_ms and not row.history.delivery_count:
-                delayed += row.bits.bit_count()
-                continue
-            old = below(row, ttl_end)
-            aged += old.bit_count()
-            if request.counts_deadlines and 0 < row.history.expires_at_ms <= now_ms:
-                overdue += (row.bits ^ old).bit_count()
-        await asyncio.sleep(0)
+    aged = live_records(store, queue.cursor, ttl_end)
+    in_rows = await _count_rows(queue, ttl_end, now_ms)
+    aged += in_rows.aged
+    overdue = 0
     is_partial = False
     if request.counts_deadlines:
         unread, is_partial = await _overdue_from(store, max(ttl_end, queue.cursor), now_ms)
-        overdue += unread
-    ready = max(0, pending - delayed)
+        overdue = in_rows.overdue + unread
+    ready = max(0, pending - in_rows.delayed)
     losses = _losses(request, ready, min(ready, aged + overdue), mean_size, body_size)
     losses.is_partial = is_partial
     if request.drops_dead_letters:
         _add_dead_letters(losses, queue, mean_size)
     if overdue and ready:
         losses.settings.append(DEADLINE)
-        if not aged:
+        if not aged:  # `_losses` has attributed all expired messages to the TTL.
             losses.settings.remove("message_ttl_ms")
     if limits.HasField("idle_expiry_ms"):
         _add_expiry(losses, pending, mean_size)
@@ -148,26 +149,45 @@ async def passive_queue_losses(
     return losses
 
 
+async def _count_rows(queue: Queue, ttl_end: int, now_ms: int) -> _RecordCounts:
+    """Classifies the waiting and leased records. The new TTL expires those below `ttl_end`."""
+    aged = 0
+    overdue = 0
+    delayed = 0
+    rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
+    for step_rows in slices(rows, _ROWS_PER_STEP):
+        for row in step_rows:
+            if isinstance(row, Waiting) and row.due_at_ms and not row.history.delivery_count:
+                delayed += row.bits.bit_count()
+                continue
+            aged_bits = below(row, ttl_end)
+            aged += aged_bits.bit_count()
+            if 0 < row.history.expires_at_ms <= now_ms:
+                overdue += (row.bits ^ aged_bits).bit_count()
+        await asyncio.sleep(0)
+    return _RecordCounts(aged, overdue, delayed)
+
+
 async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tuple[int, bool]:
     """Counts the local records whose own expiry has passed, in a bounded number of batches. Also
     returns whether more are likely to follow."""
     count = 0
     offset = max(offset, store.machine.local_offset)
     for _ in range(_STEPS_MAX):
-        rows = list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))
-        if not rows:
+        batches = list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))
+        if not batches:
             return count, False
         decoded = 0
-        for row in rows:
-            if row_features(row) & FEATURES["ttl"]:
-                columns = Columns.FromString(row_columns(row))
-                places = range(max(0, offset - row.base_offset), row.record_count)
-                times = wall_times_ms(
-                    row.append_time_ms, columns.expires_at_ms, columns.ttl_ms, places
+        for batch in batches:
+            if row_features(batch) & FEATURES["ttl"]:
+                columns = Columns.FromString(row_columns(batch))
+                record_indexes = range(max(0, offset - batch.base_offset), batch.record_count)
+                expiries_ms = wall_times_ms(
+                    batch.append_time_ms, columns.expires_at_ms, columns.ttl_ms, record_indexes
                 )
-                count += sum(0 < at_ms <= now_ms for at_ms in times)
-                decoded += len(places)
-            offset = row.next_offset
+                count += sum(0 < at_ms <= now_ms for at_ms in expiries_ms)
+                decoded += len(record_indexes)
+            offset = batch.next_offset
             if decoded >= _RECORDS_PER_STEP:
                 break
         await asyncio.sleep(0)
@@ -175,6 +195,7 @@ async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tupl
 
 
 def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
+    """Returns whether the queue belongs to an MQTT session that has been offline for too long."""
     table = store.machine.mqtt
     if table.state.subscription_id != queue.subscription_id or table.state.phase != OFFLINE:
         return False

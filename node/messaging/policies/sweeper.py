@@ -48,6 +48,8 @@ _PAUSE_S = 0.02  # between two turns
 # A step waits while a shared group has this many notices, but briefly, as it may have no leader.
 _NOTICES_MAX = 512
 _NOTICES_WAIT_S = 2.0
+_SWEEP_KEY = 0  # The catalog has at most one sweep.
+_FINISHED = ""  # in place of the last name examined
 
 
 class PolicySweeper:
@@ -63,7 +65,7 @@ class PolicySweeper:
     async def _run(self) -> None:
         while True:
             self._has_work.clear()
-            if (sweep := self._catalog.sweeps.get(0)) is None:
+            if (sweep := self._catalog.sweeps.get(_SWEEP_KEY)) is None:
                 await self._has_work.wait()
                 continue
             try:
@@ -73,38 +75,39 @@ class PolicySweeper:
                 await asyncio.sleep(SLOW_RETRY_S)
 
     async def _take_step(self, sweep: Sweep) -> None:
-        await poll_until(self._has_room, RETRY_S, Deadline(_NOTICES_WAIT_S))
+        await poll_until(self._has_room_for_notices, RETRY_S, Deadline(_NOTICES_WAIT_S))
         after, topics = await self._next_topics(sweep)
         step = AdvanceSweep(
             version=sweep.version, before=sweep.after, after=after, topics=tuple(topics)
         )
         await self._access.command(lambda: step, Done, Deadline(HOLD_S))
 
-    def _has_room(self) -> bool:
+    def _has_room_for_notices(self) -> bool:
         counters = self._catalog.shared.counters
         pairs = zip(counters.first_notices, counters.next_notices, strict=True)
         return all(end - first < _NOTICES_MAX for first, end in pairs)
 
     async def _next_topics(self, sweep: Sweep) -> tuple[str, list[int]]:
-        """Returns the last name examined, or "" at the end, and the topics to wake up to there."""
+        """Returns the last name examined, or _FINISHED, and the topics to wake up to there."""
         catalog = self._catalog
         after = sweep.after
         to_wake = list[int]()
         changed = _ChangedPolicies(sweep)
         if not (sweep.wakes_all or changed.removing or policies_of(catalog).sets(*REMOVING_FIELDS)):
-            return "", to_wake
+            return _FINISHED, to_wake  # No policy removes anything.
         for _ in range(_TURNS_PER_STEP):
             await asyncio.sleep(_PAUSE_S)
             names = chain.from_iterable(catalog.shared.names(p, after) for p in changed.prefixes)
             page = list(islice(names, MATCHED_PER_TURN))
-            for after in page:
-                topic = catalog.topic_by_name(after)
+            for name in page:
+                after = name
+                topic = catalog.topic_by_name(name)
                 if topic is not None and (sweep.wakes_all or self._is_affected(topic, changed)):
                     to_wake.append(topic.number)
                     if len(to_wake) == TOPICS_PER_STEP:
                         return after, to_wake
             if len(page) < MATCHED_PER_TURN:
-                return "", to_wake
+                return _FINISHED, to_wake
         return after, to_wake
 
     def _is_affected(self, topic: Topic, changed: _ChangedPolicies) -> bool:

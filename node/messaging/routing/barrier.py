@@ -8,6 +8,12 @@ continues meanwhile, and a dead node delays changes only until its lease ends.
 Publishers call `is_current` or `catch_up` before they route. A request that changes the topology
 calls `spread` before it answers.
 
+Three calls between nodes implement this:
+
+    _LEASE          A node asks the leader for a lease, and learns which catalog version it needs.
+    _SPREAD         The node that has made a change asks the leader to wait for all holders.
+    _AWAIT_VERSION  The leader asks a holder to answer once it has applied a catalog version.
+
 A node that is cut off from the controller still sends to the replicated queues and topics that a
 message names, because that involves no binding.
 """
@@ -62,7 +68,7 @@ class TopologyBarrier:
         self._cluster = cluster
         self._now = asyncio.get_running_loop().time
         self._valid_until = -math.inf  # the end of this node's lease
-        self._used_at = -math.inf
+        self._used_at = -math.inf  # the latest call of `is_current`
         self._is_wanted = asyncio.Event()  # The lease is renewed while this is set.
         self._renewed = asyncio.Event()
         self._spread_version = 0  # No node routes by an older catalog.
@@ -129,7 +135,7 @@ class TopologyBarrier:
                 self._is_wanted.clear()
             await self._is_wanted.wait()
             await retry(self._take_lease, on=PeerError, pause_s=QUICK_RETRY_S)
-            self._renewed.set()
+            self._renewed.set()  # This wakes only the callers that are waiting now.
             self._renewed.clear()
             await asyncio.sleep(RENEW_EVERY_S)
 
@@ -145,7 +151,8 @@ class TopologyBarrier:
         leadership = self._cluster.leader_of(CONTROLLER_GROUP_ID)
         if leadership is None:
             raise PeerError("NO_LEADER", "the controller has no leader")
-        return await self._cluster.calls.ask_member(leadership[0], method, request, wait_s)
+        leader_id = leadership[0]
+        return await self._cluster.calls.ask_member(leader_id, method, request, wait_s)
 
     async def _await_version(self, wanted: TopologyVersion) -> Empty:
         try:
@@ -169,12 +176,7 @@ class TopologyBarrier:
     async def _await_holders(self, _request: Empty) -> TopologyVersion:
         """Waits until each holder of a lease has the committed catalog, or its lease has ended."""
         committed = await self._committed_version()
-        now = self._now()
-        ends_at = {}
-        for node_id in (*self._granted_at, *self._cluster.peers):
-            granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
-            if node_id != self._cluster.node_id and granted_at + _GRANTED_LEASE_S > now:
-                ends_at[node_id] = granted_at + _GRANTED_LEASE_S
+        ends_at = self._lease_ends()
 
         async def await_holder(node_id: int) -> None:
             ask = partial(
@@ -190,6 +192,16 @@ class TopologyBarrier:
 
         await ask_all(list(ends_at), await_holder)
         return committed
+
+    def _lease_ends(self) -> dict[int, float]:
+        """Returns each other node that may hold a lease, with the time by which it has ended."""
+        now = self._now()
+        ends_at = {}
+        for node_id in (*self._granted_at, *self._cluster.peers):
+            granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
+            if node_id != self._cluster.node_id and granted_at + _GRANTED_LEASE_S > now:
+                ends_at[node_id] = granted_at + _GRANTED_LEASE_S
+        return ends_at
 
     async def _committed_version(self) -> TopologyVersion:
         """Raises PeerError unless a majority confirms that this node leads the controller."""

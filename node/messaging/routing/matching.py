@@ -26,6 +26,10 @@ _Bindings = dict[int, StoredBinding]  # by number
 BINDINGS_PER_STEP = 200
 _INDEX_US = 10  # for a binding, plus one for each _INDEX_BYTES_PER_US of its size
 _INDEX_BYTES_PER_US = 20
+# These estimate how many items a match handles in a microsecond.
+_REACHED_NODES_PER_US = 2
+_COLLECTED_BINDINGS_PER_US = 20
+_CHECKED_PAIRS_PER_US = 4
 
 
 class TooManySteps(Exception):
@@ -82,7 +86,7 @@ class TopicMatcher:
                 visited = len(nodes)
                 nodes = advance(nodes, word)
                 budget.spend(len(nodes))
-                yield visited + len(nodes) // 2
+                yield visited + len(nodes) // _REACHED_NODES_PER_US
                 if not nodes:
                     break
             ends.update(nodes)
@@ -110,31 +114,35 @@ class HeadersMatcher:
             if len(keys) > 1:
                 table = self._candidates
                 self._needed[binding.number] = condition.pairs
-            keys = [min(keys, key=lambda pair: len(table.get(pair, ())), default=None)]
+            # Without pairs, the binding needs nothing, and is filed under None.
+            least_used = min(keys, key=lambda pair: len(table.get(pair, ())), default=None)
+            keys = [least_used]
         self._filed_under[binding.number] = keys
         for key in keys:
             table.setdefault(key, {})[binding.number] = binding
 
     def remove(self, binding: StoredBinding) -> None:
-        table = self._candidates if self._needed.pop(binding.number, None) else self._by_pair
+        was_candidate = self._needed.pop(binding.number, None) is not None
+        table = self._candidates if was_candidate else self._by_pair
         for key in self._filed_under.pop(binding.number):
             _remove(table, key, binding)
 
     def match(self, pairs: Mapping[Pair, None]) -> Steps[list[StoredBinding]]:
+        """Returns the bindings that match a message's headers, given as an ordered set."""
         found: _Bindings = {}
         is_present = pairs.__contains__
         cost_us = len(pairs)
         for key in (None, *pairs):
             if matching := self._by_pair.get(key):
                 found.update(matching)
-                yield len(matching) // 20
+                yield len(matching) // _COLLECTED_BINDINGS_PER_US
             if key not in self._candidates:
                 continue
             for row in list(self._candidates[key].values()):
-                needed = self._needed.get(row.number, ())
+                needed = self._needed.get(row.number, ())  # empty if it was unbound meanwhile
                 if needed and all(map(is_present, needed)):
                     found[row.number] = row
-                cost_us += 1 + len(needed) // 4
+                cost_us += 1 + len(needed) // _CHECKED_PAIRS_PER_US
                 if cost_us >= BINDINGS_PER_STEP:
                     yield cost_us
                     cost_us = 0

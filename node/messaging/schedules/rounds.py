@@ -4,6 +4,9 @@ That is one *round*, and an *occurrence* is one scheduled message. The schedule 
 the transaction for its next occurrences. The coordinator runs that transaction at most once and
 remembers its outcome, so any node can repeat a round at any point.
 
+A round publishes only the `batch_count` occurrences that the previous round has planned, so a
+repeat has the same contents. It then plans the next transaction.
+
 A schedule whose last round was refused is *blocked*, and keeps the error until a round succeeds.
 A *pending* one still awaits the commit of the client's transaction that creates it.
 """
@@ -73,7 +76,7 @@ class RoundRunner:
             progress = await self._publish_due(schedule)
         except Exception as failure:  # One schedule must not stop the others.
             progress = self._blocked(before, refused_of(failure).error)
-        if progress != before and await self._record(schedule, progress):
+        if progress != before and await self._store_progress(schedule, progress):
             counters = self.counters
             counters.schedule_occurrences += progress.published_count - before.published_count
             counters.schedule_skipped_occurrences += progress.skipped_count - before.skipped_count
@@ -91,12 +94,16 @@ class RoundRunner:
                 if schedule is None or not directory.is_read_only(schedule):
                     return
                 topic = self.access.catalog.topic_by_id(schedule.row.topic_id)
-                if topic is None or topic.mirror or await self._conclude(schedule, deadline):
+                is_handed_over = topic is not None and not topic.mirror
+                if not is_handed_over or await self._conclude(schedule, deadline):
                     return
 
-        schedules = directory.all().items()
-        keys = [key for key, one in schedules if one.is_pending or 0 < one.next_at_ms <= due_ms]
-        await for_each(keys, conclude, _CONCLUDED_AT_ONCE)
+        possibly_interrupted = [
+            key
+            for key, schedule in directory.all().items()
+            if schedule.is_pending or 0 < schedule.next_at_ms <= due_ms
+        ]
+        await for_each(possibly_interrupted, conclude, _CONCLUDED_AT_ONCE)
 
     async def _conclude(self, schedule: Schedule, deadline: Deadline) -> bool:
         """Aborts the schedule's transaction, or records its occurrences if it has committed.
@@ -121,14 +128,15 @@ class RoundRunner:
         """Commits the planned occurrences, and returns the new progress. It aborts instead if they
         are to be skipped, or if the clock was set back."""
         stored = schedule.stored
-        unchanged = Timeline(stored.timing, stored.progress)
-        advanced = Timeline(stored.timing, stored.progress)
+        before_batch = Timeline(stored.timing, stored.progress)
+        after_batch = Timeline(stored.timing, stored.progress)
         batch = batch_of(
-            [occurrence(stored, *advanced.take()) for _ in range(stored.progress.batch_count)]
+            [occurrence(stored, *after_batch.take()) for _ in range(stored.progress.batch_count)]
         )
         step = pb.TransactRequest(number=stored.progress.transaction)
         now_ms = self.wall_ms()
-        skips = not stored.progress.has_skipped and unchanged.has_missed(now_ms)
+        # If rounds could skip twice in a row, slow ones might never publish.
+        skips = not stored.progress.has_skipped and before_batch.has_missed(now_ms)
         if skips or is_corrected(schedule.planned_at_ms, now_ms):
             # An earlier round may have committed it, which the answer to an abort reveals.
             step.end = pb.TRANSACTION_END_ABORT
@@ -143,15 +151,15 @@ class RoundRunner:
                 caller, step, (), Deadline(_REQUEST_TIMEOUT_S)
             )
         except RequestRefused as refused:
-            return await self._after_failure(caller, stored.progress, refused)
+            return await self._progress_after_failure(caller, stored.progress, refused)
         is_committed = response.state in rows.COMMITS
-        timeline = advanced if is_committed else unchanged
+        timeline = after_batch if is_committed else before_batch
         if is_committed:
             timeline.progress.ClearField("blocked")
             timeline.progress.blocked_at_ms = 0
         return self._plan_next(schedule, timeline, has_published=is_committed)
 
-    async def _after_failure(
+    async def _progress_after_failure(
         self, caller: Caller, before: ScheduleProgress, refused: RequestRefused
     ) -> ScheduleProgress:
         """Returns a blocked progress. It keeps the transaction's number, unless that transaction is
@@ -164,14 +172,16 @@ class RoundRunner:
             return progress
         progress = self._blocked(before, refused.error)
         if refused.reason == "OUTCOME_UNKNOWN" and not refused.error.retriable:
-            inspector = self.transactions.inspector
-            row = (
-                await inspector.one(caller.key, "", lambda _: True, Deadline(_REQUEST_TIMEOUT_S))
-            ).row
-            if any(commit.number > before.transaction for commit in row.commits):
+            session = await self.transactions.inspector.one(
+                caller.key,
+                transaction_id="",
+                is_visible=lambda _: True,
+                deadline=Deadline(_REQUEST_TIMEOUT_S),
+            )
+            if any(commit.number > before.transaction for commit in session.row.commits):
                 # A forced recovery has set the catalog back. Nothing says which occurrences the
                 # later transactions have stored, so they are repeated rather than lost.
-                progress.transaction = row.transaction.client.number + 1
+                progress.transaction = session.row.transaction.client.number + 1
         return progress
 
     def _plan_next(
@@ -182,6 +192,7 @@ class RoundRunner:
         progress = timeline.progress
         timeline.plan(now_ms)
         has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
+        # The flag makes the next round publish, once a round has only skipped and has caught up.
         progress.has_skipped = has_skipped and not (has_published or timeline.has_missed(now_ms))
         topic = self.access.catalog.topic_by_id(schedule.row.topic_id)
         count_max = batch_count_max(schedule.stored, topic) if topic else 1
@@ -202,18 +213,20 @@ class RoundRunner:
         progress.has_skipped = False
         return progress
 
-    async def _record(self, schedule: Schedule, progress: ScheduleProgress) -> bool:
+    async def _store_progress(self, schedule: Schedule, progress: ScheduleProgress) -> bool:
         """Stores the progress. Returns False if the schedule has changed meanwhile."""
         stored = deepcopy(schedule.stored)
         stored.progress.CopyFrom(progress)
         if not next_at_ms(progress):  # The schedule has finished.
             stored.record = b""
-            if not stored.digest:  # No repeat of its creation can refer to it.
+            # The digest serves to recognize a repeated creation. Without one, nothing is needed.
+            if not stored.digest:
                 return await self.service.remove(schedule, Deadline(_REQUEST_TIMEOUT_S))
         return await self.service.update(schedule, stored, Deadline(_REQUEST_TIMEOUT_S))
 
 
 def _cause_of(aborted: Error) -> Error:
+    """Converts a TRANSACTION_ABORTED error to the error that caused the abort."""
     cause = deepcopy(aborted)
     cause.reason = aborted.cause or REASON_NO_LEADER
     cause.message = aborted.message.removeprefix("the transaction was aborted: ")

@@ -2,6 +2,9 @@
 
 A schedule is a catalog object with a record and the times at which timer.py publishes it. One that
 is created in a transaction is *pending* until that commits (see pending.py).
+
+A schedule whose `next_at_ms` is 0 has finished. If the client chose its id, it has a `digest` of
+the request, which makes its creation idempotent.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class ScheduleService:
         self.directory = ScheduleDirectory(self.router.catalog)
         self.queues = QueueDirectory(self.router.catalog)
         # By principal: before this version of the catalog, no limit can have been reached.
-        self._has_room_until: dict[str | None, int] = {}
+        self._recount_at_version: dict[str | None, int] = {}
 
     async def create(
         self,
@@ -74,12 +77,14 @@ class ScheduleService:
     ) -> tuple[Schedule, bool]:
         """Returns the schedule, and whether it existed. The request has its namespace and a full
         topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
-        `awaited_session`, a new schedule is pending."""
+        `awaited_session`, a new schedule is pending until that session's transaction commits.
+        `is_restricted` applies the limits per principal to the creator."""
+        # Older nodes do not know the prefix that selects ActiveMQ's dialect of cron.
         if self.router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
             request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
-        stored = self._new(request, creator, awaited_session)
+        stored = self._stored_schedule(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
-        existing: list[Schedule] = []
+        existing: list[Schedule] = []  # `make` appends the schedule that has the key, if any.
 
         def make(request_id: int) -> PutObject | None:
             topic, subscription_id = self._target(request)
@@ -93,7 +98,7 @@ class ScheduleService:
                 kind=SCHEDULE_KIND,
                 name=key,
                 value=stored.SerializeToString(),
-                revision=0,
+                revision=0,  # The object must not exist yet.
                 topic_id=topic.topic_id,
                 subscription_id=subscription_id,
                 request_id=request_id,
@@ -185,7 +190,7 @@ class ScheduleService:
             await self.remove(old, deadline)
         return False
 
-    def _new(
+    def _stored_schedule(
         self, request: pb.CreateScheduleRequest, creator: ScheduleCreator, awaited_session: str
     ) -> StoredSchedule:
         if not request.HasField("record"):
@@ -222,7 +227,7 @@ class ScheduleService:
         """Raises RequestRefused if a new schedule exceeds a limit. Simultaneous calls can exceed
         these limits, but not those on all catalog objects."""
         version = self.router.catalog.version
-        if version < self._has_room_until.get(principal, 0):
+        if version < self._recount_at_version.get(principal, 0):
             return
         running = [schedule for schedule in self.directory.all().values() if schedule.next_at_ms]
         spare = _spare_schedules(stored, running, "the cluster", suffix="", divisor=1)
@@ -231,8 +236,8 @@ class ScheduleService:
             own_spare = _spare_schedules(stored, own, principal, suffix="_per_principal", divisor=2)
             spare = min(spare, own_spare)
         # Each version adds at most one schedule, so most calls need not count them all.
-        valid = {name: until for name, until in self._has_room_until.items() if until > version}
-        self._has_room_until = valid | {principal: version + spare}
+        valid = {name: until for name, until in self._recount_at_version.items() if until > version}
+        self._recount_at_version = valid | {principal: version + spare}
 
 
 def _spare_schedules(

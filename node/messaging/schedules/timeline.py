@@ -3,6 +3,10 @@
 A *series* is an occurrence with its periodic repeats. A schedule has one series, or one for each
 match of its cron expression, so several can overlap. An occurrence is *missed*, and is skipped, if
 it is older than the *horizon* that `catch_up_ms` sets and a later one is due too.
+
+`progress.series` lists the series that have begun, oldest first. Each has the time of its next
+occurrence, and in `repeat` the number that follow it. `progress.next_series_at_ms` is the start of
+the next series, or 0 if none follows.
 """
 
 from __future__ import annotations
@@ -14,14 +18,14 @@ from node.messaging.schedules.cron import next_match_ms
 from node.v1.schedules_pb2 import ScheduleProgress, ScheduleSeries
 from quorumq.v1.schedules_pb2 import ScheduleTiming
 
-ENDLESS = -1
+ENDLESS = -1  # the `repeat` of a series that never ends
 INTERVAL_MS_MAX = 3_650 * 86_400_000
 REPEAT_MAX = (1 << 53) - 1
 # A shorter period than this allows only a limited number of repeats.
 PERIOD_MS_MIN = 100
 RAPID_REPEAT_MAX = 1_000
 CATCH_UP_MS = 86_400_000
-SERIES_MAX = 100
+SERIES_MAX = 100  # If more overlap, the oldest one ends early.
 # As in cron, a clock that is set back further than this is being corrected. Schedules then follow
 # the new time, instead of waiting for the old one.
 CORRECTION_MS = 3 * 3_600_000
@@ -73,7 +77,7 @@ class Timeline:
     def __init__(self, timing: ScheduleTiming, progress: ScheduleProgress) -> None:
         self._timing = timing
         self.progress = deepcopy(progress)
-        self._searches = 0  # for matches of the cron expression
+        self._cron_searches = 0
 
     def take(self) -> tuple[int, int]:
         """Counts the next occurrence as published, and returns its number and its time."""
@@ -83,29 +87,34 @@ class Timeline:
         return progress.published_count + progress.skipped_count, progress.last_at_ms
 
     def count_due(self, now_ms: int, count_max: int) -> int:
+        """Counts the due occurrences without moving. It stops early after many cron searches."""
         ahead = Timeline(self._timing, self.progress)
         count = 0
         while count < count_max and 0 < next_at_ms(ahead.progress) <= now_ms:
             ahead._move_past_next()
             count += 1
-            if ahead._searches >= _SEARCHES_PER_CALL:
+            if ahead._cron_searches >= _SEARCHES_PER_CALL:
                 break
         return count
 
     def plan(self, now_ms: int) -> None:
         """Skips missed occurrences, or follows a correction of the clocks."""
+        if is_corrected(self.progress.planned_at_ms, now_ms):
+            self._follow_corrected_clock(now_ms)
+        self.progress.planned_at_ms = now_ms
+        self._skip_missed(now_ms)
+
+    def _follow_corrected_clock(self, now_ms: int) -> None:
+        """Moves the planned times back with the clock. A cron expression is matched anew."""
         timing = self._timing
         progress = self.progress
-        if is_corrected(progress.planned_at_ms, now_ms):
-            shift_ms = now_ms - progress.planned_at_ms
-            for series in progress.series:
-                series.next_at_ms += shift_ms
-            if progress.next_series_at_ms:
-                progress.next_series_at_ms += shift_ms
-            if timing.cron:
-                self._plan_series(after_ms=now_ms)
-        progress.planned_at_ms = now_ms
-        self._skip_missed(now_ms)
+        shift_ms = now_ms - progress.planned_at_ms
+        for series in progress.series:
+            series.next_at_ms += shift_ms
+        if progress.next_series_at_ms:
+            progress.next_series_at_ms += shift_ms
+        if timing.cron:
+            self._plan_next_cron_series(after_ms=now_ms)
 
     def has_missed(self, now_ms: int) -> bool:
         """Returns whether the next occurrence is to be skipped. The latest due one never is."""
@@ -118,9 +127,9 @@ class Timeline:
 
     def _skip_missed(self, now_ms: int) -> None:
         """Skips missed occurrences. After very many cron matches, some remain for the next call."""
-        searches_max = self._searches + _SEARCHES_PER_CALL
+        searches_max = self._cron_searches + _SEARCHES_PER_CALL
         for _ in range(_SKIPS_PER_CALL):
-            if self._searches >= searches_max or not self.has_missed(now_ms):
+            if self._cron_searches >= searches_max or not self.has_missed(now_ms):
                 return
             self._move_past_next()
             self.progress.skipped_count += 1
@@ -136,6 +145,7 @@ class Timeline:
         if series.next_at_ms >= horizon_ms:
             return
         period_ms = self._timing.period_ms
+        # Without a period, all repeats are due at the same time.
         count = (horizon_ms - 1 - series.next_at_ms) // period_ms if period_ms else series.repeat
         if series.repeat != ENDLESS:
             count = min(count, series.repeat)
@@ -154,7 +164,8 @@ class Timeline:
         series = running[index]
         if series.repeat:
             series.next_at_ms += self._timing.period_ms
-            series.repeat = max(ENDLESS, series.repeat - 1)
+            if series.repeat > 0:  # It is not ENDLESS.
+                series.repeat -= 1
         else:
             del running[index]
         return at_ms
@@ -168,9 +179,9 @@ class Timeline:
             del progress.series[0]
         progress.series.add(next_at_ms=at_ms, repeat=ENDLESS if timing.endless else timing.repeat)
         if timing.cron:
-            self._plan_series(after_ms=at_ms - timing.delay_ms)
+            self._plan_next_cron_series(after_ms=at_ms - timing.delay_ms)
 
-    def _plan_series(self, after_ms: int) -> None:
-        self._searches += 1
+    def _plan_next_cron_series(self, after_ms: int) -> None:
+        self._cron_searches += 1
         match_ms = next_match_ms(self._timing.cron, self._timing.time_zone, after_ms)
         self.progress.next_series_at_ms = match_ms + self._timing.delay_ms if match_ms else 0

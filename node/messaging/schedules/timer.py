@@ -4,6 +4,9 @@ Leadership only avoids wasted work: `rounds.py` is safe on any number of nodes a
 
 A *round* publishes the due occurrences of one schedule. The timer queues rounds by topic, and a
 bounded number of worker tasks run them.
+
+A schedule whose `next_at_ms` is 0 has *finished*, and the same workers delete it after a while. A
+*pending* schedule awaits the commit of the transaction that creates it.
 """
 
 from __future__ import annotations
@@ -76,8 +79,8 @@ class ScheduleTimer:
         self._rate = TokenBucket(ROUNDS_PER_S, ROUNDS_PER_S)
         self._changed = asyncio.Event()
         self._due: dict[str, deque[Schedule]] = {}  # by topic id, oldest first
-        self._running: set[int] = set()  # by the number of the object, like `_retries`
-        self._workers = Counter[str]()  # by topic id
+        self._running: set[int] = set()  # Like `_retries`, it identifies schedules by `row.number`.
+        self._worker_counts = Counter[str]()  # by topic id
         self._retries: dict[int, _Retry] = {}
         self._is_stopped = False
         self.router.watch_edits(self._changed.set)
@@ -92,42 +95,38 @@ class ScheduleTimer:
         try:
             while not self._is_stopped:
                 self._changed.clear()
-                wake = Deadline(self._search(self.service.directory.writable()))
-                if count := self._catalog.count_objects(SCHEDULE_KIND):
-                    await asyncio.sleep(_PAUSE_S + count * _PAUSE_S_PER_SCHEDULE)
-                await wait_at_most(wake.left_s() if count else None, self._changed.wait())
+                next_search = Deadline(self._search(self.service.directory.writable()))
+                schedule_count = self._catalog.count_objects(SCHEDULE_KIND)
+                wait_s = None
+                if schedule_count:
+                    await asyncio.sleep(_PAUSE_S + schedule_count * _PAUSE_S_PER_SCHEDULE)
+                    wait_s = next_search.left_s()
+                await wait_at_most(wait_s, self._changed.wait())
         finally:
             self._search(())  # This resets the gauges and drops the queued rounds.
 
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
         now_ms = self.cluster.time.now_ms()
-        # These were created in transactions whose nodes have not reported an outcome in time.
-        pending = [
-            one
-            for one in schedules
-            if one.is_pending and abs(now_ms - one.planned_at_ms) >= GRACE_MS
-        ]
-        schedules = [one for one in schedules if not one.is_pending]
-        unfinished = [one for one in schedules if one.next_at_ms]
-        due = sorted((one for one in unfinished if one.next_at_ms <= now_ms), key=_NEXT_AT)
+        unresolved = _pending_too_long(schedules, now_ms)
+        committed = [schedule for schedule in schedules if not schedule.is_pending]
+        unfinished = [schedule for schedule in committed if schedule.next_at_ms]
+        due = [schedule for schedule in unfinished if schedule.next_at_ms <= now_ms]
+        due.sort(key=_NEXT_AT)
         self.counters.schedules = ScheduleGauges(
             count=len(unfinished),
             blocked=sum(1 for one in due if one.blocked_at_ms),
             overdue_ms=now_ms - due[0].next_at_ms if due else 0,
         )
-        # These would wait until the clocks reach a time that has turned out to be wrong.
-        stranded = (
-            one
-            for one in schedules
-            if is_corrected(one.planned_at_ms, now_ms) and not 0 < one.next_at_ms <= now_ms
-        )
-        self._queue([*due, *stranded, *pending, *_expired(schedules, now_ms)])
+        misplanned = _planned_by_wrong_clock(committed, now_ms)
+        self._queue([*due, *misplanned, *unresolved, *_expired(committed, now_ms)])
+        self._start_workers()
         later_ms = (one.next_at_ms - now_ms for one in unfinished if one.next_at_ms > now_ms)
         return min(_POLL_S, min(later_ms, default=math.inf) / 1000)
 
     def _queue(self, due: list[Schedule]) -> None:
-        """Replaces the queues with the schedules that may run now, and starts their workers."""
+        """Replaces the queues with the due schedules that are neither running nor backing off, and
+        forgets the failures of schedules that are no longer due."""
         now = self._now()
         retries = self._retries
         self._due = {}
@@ -138,12 +137,14 @@ class ScheduleTimer:
                 self._retries[number] = retry
             if number not in self._running and (retry is None or retry.at <= now):
                 self._due.setdefault(schedule.row.topic_id, deque()).append(schedule)
-        room = _WORKERS_MAX - self._workers.total()
+
+    def _start_workers(self) -> None:
+        room = _WORKERS_MAX - self._worker_counts.total()
         for topic_id, waiting in self._due.items():
-            count = min(len(waiting), _WORKERS_PER_TOPIC_MAX - self._workers[topic_id], room)
+            count = min(len(waiting), _WORKERS_PER_TOPIC_MAX - self._worker_counts[topic_id], room)
             room -= count
             for _ in range(count):
-                self._workers[topic_id] += 1
+                self._worker_counts[topic_id] += 1
                 self.tasks.start(self._work(topic_id), name="schedule rounds")
 
     async def _work(self, topic_id: str) -> None:
@@ -154,9 +155,9 @@ class ScheduleTimer:
                     return
                 await self._run_round(waiting.popleft())
         finally:
-            self._workers[topic_id] -= 1
-            if not self._workers[topic_id]:
-                del self._workers[topic_id]
+            self._worker_counts[topic_id] -= 1
+            if not self._worker_counts[topic_id]:
+                del self._worker_counts[topic_id]
             self._changed.set()
 
     async def _run_round(self, schedule: Schedule) -> None:
@@ -183,8 +184,28 @@ class ScheduleTimer:
             self._retries[number] = _Retry(retry_at, failures)
 
 
+def _pending_too_long(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:
+    """Returns the schedules whose creating transaction has not reported its outcome in time."""
+    return [
+        schedule
+        for schedule in schedules
+        if schedule.is_pending and abs(now_ms - schedule.planned_at_ms) >= GRACE_MS
+    ]
+
+
+def _planned_by_wrong_clock(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:
+    """Returns the schedules that are not due, and were planned before the clocks were set far
+    back. Without a round, they would wait until the clocks reach the wrong time again."""
+    return [
+        schedule
+        for schedule in schedules
+        if is_corrected(schedule.planned_at_ms, now_ms) and not 0 < schedule.next_at_ms <= now_ms
+    ]
+
+
 def _expired(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:
     """Returns the finished schedules that are to be deleted."""
     finished = sorted((one for one in schedules if not one.next_at_ms), key=_MODIFIED_AT)
-    old = bisect_right(finished, now_ms - FINISHED_MS, key=_MODIFIED_AT)
-    return finished[: max(old, len(finished) - FINISHED_MAX)]
+    too_old_count = bisect_right(finished, now_ms - FINISHED_MS, key=_MODIFIED_AT)
+    excess_count = len(finished) - FINISHED_MAX
+    return finished[: max(too_old_count, excess_count)]

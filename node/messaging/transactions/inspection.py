@@ -1,6 +1,7 @@
 """Finds, describes and aborts transactions, both for operators and to remove orphans.
 
 A coordinator has a *row* for each transactional id or session, which holds its latest transaction.
+The key of a transactional id is `namespace/id`. A row is *idle* if its transaction has finished.
 """
 
 from __future__ import annotations
@@ -77,6 +78,8 @@ class TransactionInspector:
     async def page(
         self, request: pb.ListTransactionsRequest, is_visible: Visibility, call: Call
     ) -> pb.ListTransactionsResponse:
+        """Lists transactions by key. It reads on until it has one visible row more than the page
+        holds, which shows that another page follows."""
         size = page_size(request.page_size)
         deadline = Deadline.of(call)
         if request.older_than_ms < 0:
@@ -95,6 +98,8 @@ class TransactionInspector:
                 query, Deadline(min(_LIST_TIMEOUT_S, deadline.left_s()))
             )
             response.unavailable_coordinators = max(response.unavailable_coordinators, len(errors))
+            # Each coordinator returns up to `count_max` rows, so the merged list may have gaps
+            # after that many.
             shown += (one for one in found[: query.count_max] if is_visible(one.row))
             if len(found) < query.count_max:
                 break
@@ -122,6 +127,7 @@ class TransactionInspector:
         raise RequestRefused("TRANSACTION_NOT_FOUND", f"there is no {text}")
 
     async def abort(self, found: Found, deadline: Deadline) -> Found:
+        """Aborts the transaction unless it is decided, and returns the updated row."""
         row = found.row
         number = found.row.transaction.number
         if rows.is_undecided(row.transaction):
@@ -171,24 +177,25 @@ class TransactionInspector:
         await local.group.read_index()
         table = local.store.machine.coordinator
         now_ms = local.store.stamp().wall_time_ms
-        found: list[own.CoordinatorRow] = []
+        matches: list[own.CoordinatorRow] = []
         if query.key or not query.includes_idle:
+            # Every unfinished transaction is in `due_ms`, which saves a scan of all rows.
             keys = [query.key] if query.key else list(table.due_ms)
-            found += _matching(map(table.row, keys), query, now_ms)
+            matches += _matching(map(table.row, keys), query, now_ms)
         else:
-            seen = 0
+            scanned_in_turn = 0
             for bucket in range(BUCKETS):
                 candidates = list(table.rows_in(bucket))
-                found += _matching(candidates, query, now_ms)
-                seen += len(candidates)
-                if seen >= _ROWS_PER_TURN:
-                    found = _first_by_key(found, query)
-                    seen = 0
+                matches += _matching(candidates, query, now_ms)
+                scanned_in_turn += len(candidates)
+                if scanned_in_turn >= _ROWS_PER_TURN:
+                    matches = _first_by_key(matches, query)
+                    scanned_in_turn = 0
                     await asyncio.sleep(0)
         response = own.FindRowsResponse(
             node_id=self._router.catalog.machine_of(self._router.node_id)
         )
-        for row in _first_by_key(found, query):
+        for row in _first_by_key(matches, query):
             count = len(row.transaction.participants)
             if not query.with_participants:
                 del row.transaction.participants[:]
@@ -213,28 +220,30 @@ class OrphanSweeper:
     participants: Participants
 
     async def run(self) -> None:
-        earlier: dict[tuple[int, TransactionRef], None] = {}
+        open_before: dict[tuple[int, TransactionRef], None] = {}
         async for _ in every(SWEEP_EVERY_S):
-            present = {
+            open_now = {
                 (local.group_id, one.ref): None
                 for local in self.router.led()
                 for one in local.store.machine.transactions.open.values()
                 if not self.router.catalog.is_filled(local.topic)
             }
-            if old := [one for one in present if one in earlier]:
+            if suspects := [one for one in open_now if one in open_before]:
                 with suppress(RequestRefused):
-                    await self._sweep(old)
-            earlier = present
+                    await self._sweep(suspects)
+            open_before = open_now
 
-    async def _sweep(self, old: list[tuple[int, TransactionRef]]) -> None:
+    async def _sweep(self, suspects: list[tuple[int, TransactionRef]]) -> None:
         found, errors = await self.inspector.find(own.FindRowsRequest(), Deadline(HOLD_S))
-        if errors:
+        if errors:  # A coordinator that has not answered may know them.
             return
-        known = {(one.row.transaction.producer_id, one.row.transaction.number) for one in found}
-        for group_id, ref in old:
+        coordinated = {
+            (one.row.transaction.producer_id, one.row.transaction.number) for one in found
+        }
+        for group_id, ref in suspects:
             local = self.router.led_here(group_id)
             is_open = local is not None and local.store.machine.transactions.get(ref) is not None
-            if is_open and (ref.producer_id, ref.number) not in known:
+            if is_open and (ref.producer_id, ref.number) not in coordinated:
                 name = transaction_id(ref.producer_id, ref.number)
                 logger.warning("group %d: aborting %s, which no coordinator knows", group_id, name)
                 await self.participants.end(group_id, ref, Deadline(HOLD_S), commit=False)
@@ -249,15 +258,22 @@ def _first_by_key(
 def _matching(
     candidates: Iterable[own.CoordinatorRow], query: own.FindRowsRequest, now_ms: int
 ) -> Iterable[own.CoordinatorRow]:
+    """Yields the rows that the query selects. A field that is 0 or empty excludes nothing. An idle
+    session is found only by its key."""
     for row in candidates:
         latest = row.transaction
-        is_named = not rows.is_session(row.key)
-        name = row.key.partition("/")[2] if is_named else ""
+        has_transactional_id = not rows.is_session(row.key)
+        name = row.key.partition("/")[2] if has_transactional_id else ""
         is_unfinished = latest.state in rows.UNFINISHED
-        is_wanted = is_unfinished or (query.includes_idle and (is_named or query.key))
+        is_wanted = is_unfinished or (query.includes_idle and (has_transactional_id or query.key))
         if not is_wanted or row.key <= query.after_key or not name.startswith(query.id_prefix):
             continue
-        has_id = query.producer_id in (0, latest.producer_id) and query.number in (0, latest.number)
-        is_old = not query.older_than_ms or 0 < latest.started_ms <= now_ms - query.older_than_ms
-        if has_id and is_old:
+        matches_id = query.producer_id in (0, latest.producer_id) and query.number in (
+            0,
+            latest.number,
+        )
+        is_old_enough = (
+            not query.older_than_ms or 0 < latest.started_ms <= now_ms - query.older_than_ms
+        )
+        if matches_id and is_old_enough:
             yield row

@@ -3,6 +3,9 @@
 A participant *stages* its work, and applies or discards it at the transaction's *end*. In a
 mirrored cluster, each first *notes* the decision to commit, and the ends name those log entries, so
 that a standby commits in all partitions or in none.
+
+A `LogPlace` identifies a partition and an index in its log. Each public method sends a request to
+the partition's leader, where the method with the suffix `_here` proposes the command.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class Participants:
     ) -> None:
         """Prepares acknowledgements and positions. With `commits`, that also commits them."""
         request = commands.StageInputs(
-            transaction=_message(ref),
+            transaction=_encode_ref(ref),
             acks=map(codec.acks_message, acks),
             positions=map(codec.position_message, positions),
             commits=commits,
@@ -92,12 +95,12 @@ class Participants:
     ) -> bool:
         """Ends the transaction in a partition, and returns whether it has committed there. For a
         deleted partition it returns `commit`. A standby must first have the entries in `after`."""
-        request = commands.EndTransaction(transaction=_message(ref), commit=commit)
+        request = commands.EndTransaction(transaction=_encode_ref(ref), commit=commit)
         try:
             if after:
-                both = commands.EndAfter(end=request)
-                both.awaited.places.extend(codec.place_messages(after))
-                ended = await self._router.ask(group_id, self._end_after, both, deadline)
+                end_after = commands.EndAfter(end=request)
+                end_after.awaited.places.extend(codec.place_messages(after))
+                ended = await self._router.ask(group_id, self._end_after, end_after, deadline)
                 return ended.is_committed
             return (await self._router.ask(group_id, self._end, request, deadline)).is_committed
         except RequestRefused as refused:
@@ -114,9 +117,12 @@ class Participants:
         acks = tuple(map(codec.acks_of, request.acks))
         positions = tuple(map(codec.position_of, request.positions))
         done_below = local.store.machine.done_below
-        if any(one.position < done_below(one.subscription_id) for one in positions):
+        rewinds_subscription = any(
+            commit.position < done_below(commit.subscription_id) for commit in positions
+        )
+        if rewinds_subscription:
             local.moves_back()
-        ref = _ref(request.transaction)
+        ref = _decode_ref(request.transaction)
         await propose(
             local, c.StageInputs(local.store.stamp(), ref, acks, positions, request.commits)
         )
@@ -136,23 +142,25 @@ class Participants:
     ) -> own.EndParticipantResponse:
         """Logs the entries that a standby must have first, and then ends the transaction."""
         command = c.AwaitPlaces(c.UNSTAMPED, codec.places_of(request.awaited.places))
-        awaited = local.group.propose(codec.encode(command), expected_term=local.group.term)
+        proposal = local.group.propose(codec.encode(command), expected_term=local.group.term)
         # Nothing awaits this proposal, so its error is retrieved to prevent asyncio's warning.
-        awaited.add_done_callback(lambda done: done.cancelled() or done.exception())
+        proposal.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await self._end_here(local, request.end)
 
     async def _end_here(
         self, local: LocalReplica, request: commands.EndTransaction
     ) -> own.EndParticipantResponse:
-        command = c.EndTransaction(local.store.stamp(), _ref(request.transaction), request.commit)
+        command = c.EndTransaction(
+            local.store.stamp(), _decode_ref(request.transaction), request.commit
+        )
         reply = await propose(local, command)
         assert isinstance(reply, c.TransactionEnded), f"{reply}"
         return own.EndParticipantResponse(is_committed=bool(reply.committed))
 
 
-def _message(ref: c.TransactionRef) -> commands.TransactionRef:
+def _encode_ref(ref: c.TransactionRef) -> commands.TransactionRef:
     return commands.TransactionRef.FromString(codec.encode_transaction(ref))
 
 
-def _ref(message: commands.TransactionRef) -> c.TransactionRef:
+def _decode_ref(message: commands.TransactionRef) -> c.TransactionRef:
     return codec.decode_transaction(message.SerializeToString())

@@ -1,7 +1,9 @@
 """Resolves the names in a step of a native transaction, and assigns its work to partitions.
 
 A *step* is one Transact request. It may carry records, routed messages, acknowledgements and stream
-positions.
+positions. A routed message becomes one record, a *copy*, for each queue on its route.
+
+A step can be large, so the loops here yield to the event loop between their items.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ _EXPANDED_BYTES_MAX = 256 << 20
 _BATCH_RECORDS_MAX = 1_000
 _BATCH_BYTES_MAX = 1 << 20
 _MESSAGES_PER_TURN = 1_000
+_COPIES_PER_TURN = 100  # A message with more extra copies than this ends the turn.
 
 _Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the index of the message
 # (index of the message, record), by topic id and by the partition that a route names
@@ -131,17 +134,20 @@ class StepPlanner:
         self, work: StepWork, request: messaging.CommitRequest, deadline: Deadline
     ) -> None:
         topic, subscription = await self.positions.check_commit(request, deadline)
-        for one in request.positions:
-            commit = commit_of(subscription.subscription_id, one)
-            work.of(self.router.group_id(topic, one.partition)).positions.append(commit)
+        for position in request.positions:
+            commit = commit_of(subscription.subscription_id, position)
+            work.of(self.router.group_id(topic, position.partition)).positions.append(commit)
 
     async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
         """Adds a copy of each message for every queue on its route, and returns the refusals."""
         copies: _Copies = {}
         size = 0
-        is_copy = True  # whether a deleted queue merely drops its copies; see PlannedBatch
+        # A deleted queue normally just drops its copies. With a provisional route, which this node
+        # found in a catalog that may be outdated, the deletion must fail the step instead.
+        drops_if_deleted = True
         for index, (route, data, has_dedup_id) in enumerate(messages):
-            is_copy &= not route.is_provisional
+            if route.is_provisional:
+                drops_if_deleted = False
             if has_dedup_id:
                 raise bad_request("dedup_id", "cannot be used in a transaction")
             size += len(data) * len(route.destinations) + COPY_BYTES * route.extra_copies
@@ -149,39 +155,43 @@ class StepPlanner:
                 text = f"the copies of a transaction may have {TRANSACTION_BYTES_MAX} bytes"
                 limit = "transaction_bytes", TRANSACTION_BYTES_MAX
                 raise RequestRefused("QUOTA", text, limit=limit)
-            if route.targets:
+            if route.targets:  # These are transient queues, which have no partition.
                 in_memory = [one for one in route.destinations if one.target is not None]
                 work.transient.append(RoutedMessage(Route(route.exchange, in_memory), data))
-            record = data + route.field
+            record = data + route.field  # Concatenation adds a field to a serialized message.
             delayed = delayed_copy(record) if route.delayed else record
             for topic_id in route.topic_ids:
                 copy = delayed if topic_id in route.delayed else record
                 copies.setdefault((topic_id, route.partition), []).append((index, copy))
-            if index % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
+            is_last_of_turn = (index + 1) % _MESSAGES_PER_TURN == 0
+            if is_last_of_turn or route.extra_copies > _COPIES_PER_TURN:
                 await asyncio.sleep(0)
-        return await self._add_copies(work, copies, is_copy=is_copy)
+        return await self._add_copies(work, copies, is_copy=drops_if_deleted)
 
     async def _add_copies(self, work: StepWork, copies: _Copies, *, is_copy: bool) -> _Refusals:
-        """Adds the copies in batches. If a topic refuses a batch, its records are tried singly."""
+        """Adds the copies in batches. If a topic refuses a batch, its records are tried singly.
+        With `is_copy`, the copies for a deleted topic are dropped without an error."""
         refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         valid: set[tuple[bytes, bytes]] = set()  # batches, with the settings that accept them
-        for (topic_id, partition), of_topic in copies.items():
+        for (topic_id, partition), topic_copies in copies.items():
             if (topic := self.router.catalog.topic_by_id(topic_id)) is None:
                 if is_copy:
                     continue
                 raise deleted_while_cut_off()
-            for run in _runs(of_topic, settings_of(topic).limits.batch_bytes_max):
-                records = tuple(record for _, record in run)
+            for batch_copies in _split_into_batches(
+                topic_copies, settings_of(topic).limits.batch_bytes_max
+            ):
+                records = tuple(record for _, record in batch_copies)
                 batch = shared.get(records) or shared.setdefault(records, batch_of(records))
                 if (batch, topic.settings) in valid or await _refusal(topic, batch) is None:
                     valid.add((batch, topic.settings))
                     await work.split(topic, batch, is_copy=is_copy, partition=partition)
                 else:
-                    for index, record in run:
-                        alone = batch_of([record])
-                        if (refused := await _refusal(topic, alone)) is None:
-                            await work.split(topic, alone, is_copy=is_copy, partition=partition)
+                    for index, record in batch_copies:
+                        single = batch_of([record])
+                        if (refused := await _refusal(topic, single)) is None:
+                            await work.split(topic, single, is_copy=is_copy, partition=partition)
                         else:
                             refusals.setdefault(index, []).append((topic, refused))
                 await asyncio.sleep(0)
@@ -199,26 +209,30 @@ class StepPlanner:
                 raise first_refusal
             for topic, refused in by_topic:
                 self.refused.add(topic.topic_id, topic.name, refused)
-            is_lost = len(by_topic) > route.extra_copies
-            if is_lost and not (drops_refused and is_valid(data + route.field)):
+            queue_count = 1 + route.extra_copies
+            is_refused_by_all = len(by_topic) >= queue_count
+            if is_refused_by_all and not (drops_refused and is_valid(data + route.field)):
                 raise first_refusal
 
 
-def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:
+def _split_into_batches(
+    copies: list[tuple[int, bytes]], bytes_max: int
+) -> Iterator[list[tuple[int, bytes]]]:
     """Divides the copies for one topic into batches within the limits."""
     first = 0
     size = 0
-    for at, (_, record) in enumerate(copies):
+    for index, (_, record) in enumerate(copies):
         size += len(record) + RECORD_OVERHEAD_BYTES
-        is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or at - first == _BATCH_RECORDS_MAX
-        if is_full and at > first:
-            yield copies[first:at]
-            first = at
+        is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or index - first == _BATCH_RECORDS_MAX
+        if is_full and index > first:
+            yield copies[first:index]
+            first = index
             size = len(record) + RECORD_OVERHEAD_BYTES
     yield copies[first:]
 
 
 async def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
+    """Returns why the topic's limits refuse the batch, or None if they accept it."""
     try:
         await in_turns(ingest_steps(batch, settings_of(topic).limits, has_producer=False))
     except BatchRefused as error:

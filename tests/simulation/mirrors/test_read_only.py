@@ -436,7 +436,7 @@ async def test_a_schedule_repeats_no_occurrence_whose_round_the_hand_over_interr
         is_committed.set()
         await asyncio.Future()
 
-    rounds._record = never_record
+    rounds._store_progress = never_record
     await is_committed.wait()
     await standby.promote()
     await asyncio.sleep(15)

@@ -5,12 +5,15 @@ never reached the standby, which operators need to know before its topics are re
 
 The *extent* of a partition is its range of offsets. A partition that was promoted from a copy is a
 *fork*: it remembers its original topic, and the offset below which the two are equal.
+
+The extent of a copy also has its position in the source's log: `source_index`, in the history of
+that log that `lineage` identifies. A shared group keeps one such *cursor* for each mirror.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import zip_longest
+from itertools import islice, zip_longest
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -67,7 +70,7 @@ class Extents:
         if isinstance(local.store, SharedStore) and (cursor := table.cursors.get(query.mirror)):
             extent.lineage = cursor.lineage
             extent.source_index = cursor.index
-        elif table.lineage and not table.copy_index:
+        elif table.lineage and not table.copy_index:  # An unfinished full copy has no position.
             extent.source_index = table.source_index
         return extent
 
@@ -116,10 +119,10 @@ class Extents:
         """Describes the offsets of a topic that its fork lacks, or may lack."""
         own = list[str]()
         unsure = list[str]()
+        # A partition that the source lacks gets an empty extent. Its extra ones are ignored.
         pairs = zip_longest(here.partitions, there.partitions, fillvalue=pb.PartitionExtent())
-        for partition, (group_id, (local, fork)) in enumerate(
-            zip(topic.group_ids, pairs, strict=False)
-        ):
+        for partition, (local, fork) in enumerate(islice(pairs, len(topic.group_ids))):
+            group_id = topic.group_ids[partition]
             first = local.first_offset
             end = local.next_offset
             is_fork = fork.forked_topic_id == topic.topic_id
@@ -131,8 +134,12 @@ class Extents:
                 first_own = max(first, fork.forked_offset if is_fork else 0)
                 if first_own < end:
                     own.append(_offsets(first_own, end, partition))
-        lists = ("only this cluster has", own), ("the source may lack", unsure)
-        return "; ".join(f"{text} {_listed(items)}" for text, items in lists if items)
+        clauses = []
+        if own:
+            clauses.append(f"only this cluster has {_listed(own)}")
+        if unsure:
+            clauses.append(f"the source may lack {_listed(unsure)}")
+        return "; ".join(clauses)
 
     def _was_recovered(self, group_id: int, source_id: str) -> bool:
         """Returns whether the partition may have reused offsets since that cluster copied it."""

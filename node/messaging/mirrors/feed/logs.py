@@ -2,7 +2,11 @@
 
 The standby sends a *pull* with the last index that it has, and gets the following entries. If they
 cannot be repeated there, it copies a capture of the partition instead. For a shared group, a pull
-can also *probe* instances, which asks how many commands each has applied.
+can also *probe* its topics, the *instances*, which asks how many commands each has applied.
+
+An entry may name a topic that this node's catalog lacks, because it is either deleted or very new.
+If it may be new, `read` refreshes the catalog and builds the answer again from the entries that
+preceded the refresh, up to `covered_index`. Before such a refresh, `covered_index` is 0.
 """
 
 from __future__ import annotations
@@ -62,11 +66,13 @@ class LogFeed:
         store = local.store
         term = local.store.leader_term
         router = self._context.router
-        if local.group is not local.raft or len(pull.probed) > PROBED_MAX:
+        is_instance = local.group is not local.raft
+        if is_instance or len(pull.probed) > PROBED_MAX:
             raise bad_request("pull", "names an instance, or probes too many")
         selection = await attached_selection(self._context, pull.mirror)
-        await router.ensure_machine_version(local, features.MIRRORS)  # It counts recoveries.
-        is_final = pull.final_version > 0 and await self._finish(local, pull, selection)
+        # From this version on, the partition counts its recoveries, which the lineage includes.
+        await router.ensure_machine_version(local, features.MIRRORS)
+        is_final = pull.final_version > 0 and await self._prepare_promotion(local, pull, selection)
         if pull.at_once or pull.after > store.machine.applied_index:
             await local.group.read_index()
         else:
@@ -80,7 +86,8 @@ class LogFeed:
             result = self._describe(local, pull)
             result.is_final = is_final
             try:
-                if pull.HasField("after") and pull.lineage in ("", result.lineage):
+                continues_this_log = pull.HasField("after") and pull.lineage in ("", result.lineage)
+                if continues_this_log:
                     _Page(self._context, selection, result, covered_index).fill(local, pull)
                 return result
             except _UnknownTopic:
@@ -113,7 +120,9 @@ class LogFeed:
             result.probed_indexes.extend(map(local.store.command_count, pull.probed))
         return result
 
-    async def _finish(self, local: LocalReplica, pull: pb.Pull, selection: Selection) -> bool:
+    async def _prepare_promotion(
+        self, local: LocalReplica, pull: pb.Pull, selection: Selection
+    ) -> bool:
         """Prepares a planned promotion, and returns whether the selected topics are final. Open
         transactions that are not committing are aborted, since they could last for minutes."""
         await self._context.require_catalog(local, pull.final_version)
@@ -128,7 +137,9 @@ class LogFeed:
         for key in dict.fromkeys(unfinished):
             with suppress(RequestRefused):
                 deadline = Deadline(HOLD_S)
-                found = await self._transactions.one("", transaction_id(*key), bool, deadline)
+                found = await self._transactions.one(
+                    "", transaction_id(*key), is_visible=lambda _: True, deadline=deadline
+                )
                 await self._transactions.abort(found, deadline)
         return not unfinished
 
@@ -148,12 +159,14 @@ class _Page:
         self._unselected: dict[int, pb.PulledEntry] = {}  # by topic
 
     def fill(self, local: LocalReplica, pull: pb.Pull) -> None:
+        """Adds the entries after `pull.after`, or sets `lacks_entries` if they are gone."""
         store = local.store
         result = self._result
         first = pull.after + 1
         shared = store if isinstance(store, SharedStore) else None
         if first > result.end_index:
             return
+        # A shared group remembers the instances' own indexes only for its recent entries.
         indexes = shared.recent.of_last(result.end_index - pull.after) if shared else ()
         if first < local.log.first_index or indexes is None:
             result.lacks_entries = True
@@ -208,7 +221,7 @@ class _Page:
     def _add_of_instance(self, index: int, number: int, data: bytes) -> pb.PulledEntry | None:
         """Adds and returns an entry for an instance's command, if the mirror selects its topic."""
         if (topic := self._catalog.topic(number)) is None:
-            self._require_known(number >= self._catalog.numbers.next_topic)
+            self._refresh_catalog_if(number >= self._catalog.numbers.next_topic)
         elif self._selection.has_topic(topic):
             added = self._add(index, data)
             added.topic_id = topic.topic_id
@@ -242,12 +255,12 @@ class _Page:
         """Returns whether the standby must wait for an entry of another partition. It does so for
         a deleted topic too, until it learns of the deletion."""
         if (topic := self._catalog.topic_by_id(place.topic_id)) is None:
-            self._require_known(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
+            self._refresh_catalog_if(number_of(place.topic_id) >= self._catalog.numbers.next_topic)
             return True
-        self._require_known(place.partition >= topic.partitions)
+        self._refresh_catalog_if(place.partition >= topic.partitions)
         return self._selection.has_topic(topic)
 
-    def _require_known(self, may_be_new: bool) -> None:
+    def _refresh_catalog_if(self, may_be_new: bool) -> None:
         """Raises _UnknownTopic if a newer catalog might have the topic or the partition."""
         if may_be_new and not self._covered_index:
             raise _UnknownTopic

@@ -3,6 +3,9 @@
 A *capture* is a snapshot of the source's partition. A follower needs one when it cannot repeat the
 source's log. The copy appends the missing records and then installs the captured state, so an
 interrupted copy loses no work.
+
+Its commands are BeginCopy, the records, the parts of the state, and FinishCopy. An *instance* is a
+topic in a shared Raft group, and a *hole* is a range of deleted offsets after the first record.
 """
 
 from __future__ import annotations
@@ -93,10 +96,12 @@ class PartitionCopier:
         importer = PartitionImporter(self.writer, self.local, c.MirroredStamp, note_gap)
         if importer.next_offset > end:
             raise Diverged
-        last = None
+        last_batch = None
         if importer.next_offset:
-            last = await Fetcher().read(store.index.find, importer.next_offset - 1)
-        importer.append_time_ms = last.append_time_ms if last else store.machine.wall_time_ms
+            last_batch = await Fetcher().read(store.index.find, importer.next_offset - 1)
+        importer.append_time_ms = (
+            last_batch.append_time_ms if last_batch else store.machine.wall_time_ms
+        )
         return importer
 
     async def _copy_range(
@@ -115,12 +120,10 @@ class PartitionCopier:
     ) -> None:
         """Installs the state that the source had at its entry `index` and the time `at_ms`."""
         digest = await importer.stage(state)
-        end = importer.next_offset
-        neighbours = pairwise([*ranges, (end, end)])
-        gaps = [(first, stop) for (_, first), (stop, _) in neighbours if first < stop]
+        gaps = _gaps_after(ranges, importer.next_offset)
         holes = await located(self.writer, self.local, gaps)
-        numbers = tuple(number for hole in holes for number in hole)
-        finish = c.FinishCopy(OWN_STAMP, digest, index, numbers, at_ms)
+        flattened_holes = tuple(number for hole in holes for number in hole)
+        finish = c.FinishCopy(OWN_STAMP, digest, index, flattened_holes, at_ms)
         await self.writer.command(self.local, finish)
         await self.writer.flush()
 
@@ -140,8 +143,16 @@ def first_copy(
 def _begin_command(run: MirrorRun, topic: Topic | None, lineage: str) -> c.BeginCopy:
     """Returns the command that begins a copy. It carries the creation time of a topic that is
     younger than the mirror, because such a topic should arrive from its first record on."""
-    is_new = topic is not None and topic.created_at_ms > run.row.created_at_ms
-    return c.BeginCopy(c.MirroredStamp(0, topic.created_at_ms if topic and is_new else 0), lineage)
+    created_at_ms = 0
+    if topic is not None and topic.created_at_ms > run.row.created_at_ms:
+        created_at_ms = topic.created_at_ms
+    return c.BeginCopy(c.MirroredStamp(0, created_at_ms), lineage)
+
+
+def _gaps_after(ranges: _Ranges, end: int) -> _Ranges:
+    """Returns the offsets between the ranges, and between the last range and `end`."""
+    neighbours = pairwise([*ranges, (end, end)])
+    return [(first, stop) for (_, first), (stop, _) in neighbours if first < stop]
 
 
 async def located(writer: MirrorWriter, local: LocalReplica, gaps: _Ranges) -> list[Hole]:

@@ -1,4 +1,8 @@
-"""Calls a quorumq source through whichever of its nodes answers."""
+"""Calls a quorumq source through whichever of its nodes answers.
+
+A *pull* asks for the next entries of one log, and all pulls share one stream. A source of an older
+release cannot answer pulls, so `CapturePulls` emulates them with its snapshots, the *captures*.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ Connect = Callable[[str, MirrorConfig, MirrorSecrets], Channel]  # It takes `hos
 
 CALL_S = 10.0
 ONLY_SHOWN = "shown:"  # marks a stored cluster id as the public one; see `shown_peer`
+# After these errors, the link stays with its node.
 _NODE_INDEPENDENT_REASONS = "TOPIC_NOT_FOUND", "SESSION_EXPIRED", "THROTTLED"
 _REMEDIES = {
     "UNAUTHENTICATED": "; check the login of the mirror",
@@ -100,6 +105,7 @@ class SourceLink:
 
     @property
     def endpoints(self) -> list[str]:
+        """The configured endpoints, followed by those that the source has reported."""
         known = pb.StandbyPosition.FromString(self._run.current.position).endpoints
         return list(dict.fromkeys((*given_endpoints(self._run.config), *known)))
 
@@ -119,25 +125,27 @@ class SourceLink:
 
     async def call_any(self, method: Method[Q, R], request: Q) -> R:
         """Works like `call`, but tries each node once."""
-        untried = iter(self.endpoints[1:])
+        untried = iter(self.endpoints[1:])  # This only counts attempts; `call` picks the node.
+
+        def may_try_another(refused: SourceRefused) -> bool:
+            return not refused.needs_operator and bool(next(untried, ""))
+
         return await retry(
-            lambda: self.call(method, request),
-            on=SourceRefused,
-            when=lambda refused: not refused.needs_operator and bool(next(untried, "")),
+            lambda: self.call(method, request), on=SourceRefused, when=may_try_another
         )
 
     def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
         """Asks for the next entries of a log. The result must be passed to `checked`."""
         request.mirror = self._name
         if pb.StandbyPosition.FromString(self._run.current.position).is_older:
-            return self._tasks.start(self._captured(request), name="capture")
+            return self._tasks.start(self._pull_from_capture(request), name="capture")
         if request.lineage.startswith(CAPTURED):
             # The source has been upgraded, and a copy of its captures has no position in its log.
             request.ClearField("lineage")
             request.ClearField("after")
         return self._pulls.pull(request)
 
-    async def _captured(self, request: pb.Pull) -> pb.Pulled:
+    async def _pull_from_capture(self, request: pb.Pull) -> pb.Pulled:
         try:
             return await self._captures.answer(request)
         except SourceError as error:
@@ -176,10 +184,9 @@ class SourceLink:
         """Converts a failure, and moves on to the next endpoint if that may help."""
         error = from_status(failure.code, failure.details, failure.trailers)
         endpoints = self.endpoints
-        if (
-            error.reason not in _NODE_INDEPENDENT_REASONS
-            and endpoints[self._endpoint_index % len(endpoints)] == endpoint
-        ):
+        # A concurrent call may have failed and moved on already.
+        is_still_chosen = endpoints[self._endpoint_index % len(endpoints)] == endpoint
+        if is_still_chosen and error.reason not in _NODE_INDEPENDENT_REASONS:
             self._endpoint_index += 1
         self._connected.discard(endpoint)
         text = in_mirror_terms(error.message) + _REMEDIES.get(error.reason, "")

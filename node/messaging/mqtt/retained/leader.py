@@ -36,6 +36,7 @@ _SWEPT_MAX = 1_000  # names for each page, while the index is full
 _PAGE_US = 100
 _RECORD_US = 15
 _MATCH_US = 6
+_MATCHED_BYTES_PER_US = 20
 
 
 class _IndexedTopic:
@@ -49,9 +50,9 @@ class _IndexedTopic:
         self._index = RetainedIndex()
         self._lock = asyncio.Lock()  # Callers take turns, so that they share one pace.
         self._pace = WorkPace()
-        self._unapplied: Iterator[LogRecord] = iter(())
+        self._unapplied: Iterator[LogRecord] = iter(())  # read from the log, but not indexed yet
         self._next_offset = 0  # the offset after `_unapplied`
-        self._swept = b""  # the name at which the next sweep begins
+        self._sweep_from = b""  # the name at which the next sweep begins
 
     async def page(self, request: ReadRetainedRequest) -> RetainedPage:
         async with self._lock:
@@ -67,13 +68,14 @@ class _IndexedTopic:
             return page
 
     async def _catch_up(self) -> None:
+        """Applies the new records to the index. An empty or expired record deletes its name."""
         end = self.local.store.machine.stable_offset
         now_ms = self._now_ms()
         while True:
             for offset, record, expires_at_ms in self._unapplied:
                 size = record.ByteSize()
                 name = record.key
-                if _is_name(name):
+                if _is_topic_name(name):
                     if not record.value or 0 < expires_at_ms <= now_ms:
                         self._index.remove(name)
                     else:
@@ -90,14 +92,16 @@ class _IndexedTopic:
         """Returns a page, or None if a record has been removed and the caller must retry."""
         entries, next_after = await self._matching(request)
         machine = self.local.store.machine
-        if gone := [one for one in entries if machine.live_offset(one.offset) != one.offset]:
-            for entry in gone:  # If a later record has replaced it, the catch-up finds that.
+        removed = [entry for entry in entries if machine.live_offset(entry.offset) != entry.offset]
+        if removed:
+            for entry in removed:  # If a later record has replaced it, the catch-up finds that.
                 self._index.remove(entry.name)
             return None
         while (records := await self._records(entries)) is None:
+            # The page needs too many reads, so it is cut to a quarter.
             entries = entries[: len(entries) // 4 or 1]
             next_after = entries[-1].name
-        if len(records) < len(entries):
+        if len(records) < len(entries):  # A record was removed during the read.
             return None
         return RetainedPage(
             records=[records[entry.name] for entry in entries],
@@ -112,7 +116,8 @@ class _IndexedTopic:
         records = dict[bytes, bytes]()
         for _ in range(_READS_MAX):
             found = EntryPage()
-            del offsets[: await fill_at(found, self.local.store, offsets)]
+            handled_count = await fill_at(found, self.local.store, offsets)
+            del offsets[:handled_count]
             records.update((Record.FromString(data).key, data) for data in found.records)
             if not offsets:
                 await self._pace.spend(_RECORD_US * len(records) + found.ByteSize() // BYTES_PER_US)
@@ -138,8 +143,8 @@ class _IndexedTopic:
             elif not topic_filter or matches_topic(topic_filter, last_name.decode()):
                 matches.append(entry)
                 size += entry.record_bytes
-            await self._pace.spend(_MATCH_US + len(last_name) // 20)
-        else:
+            await self._pace.spend(_MATCH_US + len(last_name) // _MATCHED_BYTES_PER_US)
+        else:  # No candidate is left, so this is the last page.
             last_name = b""
         for name in expired:
             self._index.remove(name)
@@ -147,9 +152,9 @@ class _IndexedTopic:
 
     def _sweep(self) -> None:
         """Frees the room of some expired messages, which no subscription may ever ask for."""
-        entries = list(islice(self._index.entries(self._swept), _SWEPT_MAX))
+        entries = list(islice(self._index.entries(self._sweep_from), _SWEPT_MAX))
         now_ms = self._now_ms()
-        self._swept = entries[-1].name if len(entries) == _SWEPT_MAX else b""
+        self._sweep_from = entries[-1].name if len(entries) == _SWEPT_MAX else b""
         for entry in entries:
             if 0 < entry.expires_at_ms <= now_ms:
                 self._index.remove(entry.name)
@@ -159,11 +164,12 @@ def _candidates(index: RetainedIndex, request: ReadRetainedRequest) -> Iterator[
     topic_filter = request.topic_filter or "#"
     if has_wildcards(topic_filter) and not request.names:
         return index.candidates(topic_filter.encode(), request.after.encode())
-    names = (name.encode() for name in request.names or [topic_filter] if name > request.after)
+    exact_names = request.names or [topic_filter]
+    names = (name.encode() for name in exact_names if name > request.after)
     return filter(None, map(index.get, names))
 
 
-def _is_name(key: bytes) -> bool:
+def _is_topic_name(key: bytes) -> bool:
     """Returns whether a key is a valid MQTT topic, since any producer can write records here."""
     try:
         return not name_fault(key.decode())
@@ -198,7 +204,8 @@ class RetainedLeader:
         if topic is None or topic.local is not local or topic.term != local.store.leader_term:
             topic = self._topics[local.group_id] = _IndexedTopic(local, self._now_ms)
         topic.used_at = self._loop.time()
-        self._timer = self._timer or self._loop.call_later(IDLE_S, self._drop_idle)
+        if self._timer is None:
+            self._timer = self._loop.call_later(IDLE_S, self._drop_idle)
         return await topic.page(request)
 
     def _led_changed(self, group_id: int) -> None:

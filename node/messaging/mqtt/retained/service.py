@@ -58,8 +58,9 @@ class _Destination:
 
     topic: Topic
     route: Route
+    # What this node may have added to the leader's index since it asked whether that is full.
     unchecked_bytes: int = _UNCHECKED_BYTES_MAX  # The first message causes a check.
-    is_full: bool = False
+    is_full: bool = False  # the answer to the latest check
 
 
 def topic_route(topic: Topic, partition: int | None = None) -> Route:
@@ -94,6 +95,7 @@ class RetainedMessages:
 
     @property
     def names_max(self) -> int:
+        """How many `names` one call of `page` accepts. Older leaders accept none."""
         return PAGE_MESSAGES if self._catalog.counters.machine_version >= features.MQTT_HUBS else 0
 
     def quick_copy(
@@ -103,7 +105,7 @@ class RetainedMessages:
         destination = self._destination(namespace)
         if destination is None or (destination.is_full and message.payload):
             return None
-        return self._copy(destination, message, dedup_id)
+        return self._build_copy(destination, message, dedup_id)
 
     async def copy(
         self, namespace: str, message: MqttMessage, deadline: Deadline, dedup_id: str = ""
@@ -120,12 +122,14 @@ class RetainedMessages:
             if page.is_full and not page.records:  # Replacing a message needs no room.
                 text = f"namespace {namespace} has no room for more retained messages"
                 raise RequestRefused("QUOTA", text, limit=("retained_index_bytes", INDEX_BYTES_MAX))
-        return self._copy(destination, message, dedup_id)
+        return self._build_copy(destination, message, dedup_id)
 
     async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
         """Deletes retained messages without notifying subscribers."""
         copies = [await self.copy(namespace, MqttMessage(name), deadline) for name in names]
-        for failure in await self.routing.copies.store(copies, deadline) if copies else ():
+        if not copies:
+            return
+        for failure in await self.routing.copies.store(copies, deadline):
             if failure is not None:
                 raise failure
 
@@ -157,11 +161,13 @@ class RetainedMessages:
         return RetainedMessagePage([], "", 0)
 
     def _destination(self, namespace: str) -> _Destination | None:
-        known = self._destinations.get(namespace)
-        is_current = known is not None and self._catalog.topic(known.topic.number) is not None
-        return known if is_current else None
+        """Returns the cached destination, unless its topic has been deleted."""
+        cached = self._destinations.get(namespace)
+        is_current = cached is not None and self._catalog.topic(cached.topic.number) is not None
+        return cached if is_current else None
 
     async def _prepare(self, namespace: str, deadline: Deadline) -> _Destination:
+        """Creates the namespace's topic if necessary, and caches it once all nodes know it."""
         name = f"{namespace}/{RETAINED_TOPIC}"
         await self.router.ensure_cluster_version(features.MQTT)
         if self._catalog.topic_by_name(name) is None:
@@ -176,7 +182,7 @@ class RetainedMessages:
         destination = self._destinations[namespace] = _Destination(topic, topic_route(topic))
         return destination
 
-    def _copy(
+    def _build_copy(
         self, destination: _Destination, message: MqttMessage, dedup_id: str
     ) -> RoutedMessage:
         record = record_of(message) if message.payload else Record(key=message.topic.encode())
@@ -189,6 +195,7 @@ class RetainedMessages:
 
     async def _check_in_background(self, destination: _Destination) -> None:
         with suppress(RequestRefused):
+            # Any name will do, since only `is_full` of the answer is used.
             await self._check_fullness(destination, RETAINED_TOPIC, Deadline(HOLD_S))
 
     async def _check_fullness(

@@ -29,9 +29,10 @@ SLICE_QUEUES = 1_000
 _QUEUE_US = 30
 _SCAN_US = 100
 _ITEMS_PER_SLICE = 10  # what a cached slice counts towards CACHED_ITEMS_MAX, besides its contents
+_ITEMS_PER_QUEUE = 3
 _CACHED_NAMES_MAX = 4_096
 _ALL_KINDS = (FilterKind.SESSION, FilterKind.SHARE)
-_KINDS_AT_QOS_0 = (FilterKind.SHARE,)
+_KINDS_AT_QOS_0 = (FilterKind.SHARE,)  # Sessions store no messages of QoS 0.
 
 _Filters = tuple[tuple[FilterKind, str], ...]
 _Match = tuple[Subscriber, ...]  # the subscriptions of one queue
@@ -75,6 +76,7 @@ class Slice:
         common = record.SerializeToString()
         for (qos, keeps_retain, identifiers), route in routes.items():
             copy = message
+            # Most copies equal the message, and need no new object.
             if qos < message.qos or message.retain or identifiers or message.subscription_ids:
                 copy = message._replace(
                     qos=min(qos, message.qos),
@@ -84,6 +86,7 @@ class Slice:
             yield RoutedMessage(route, common + copy_fields(copy), bool(dedup_id))
 
     def _without_no_local(self, key: str) -> Iterator[_Match]:
+        """Yields the matches without the No Local subscriptions of the publisher's queue, `key`."""
         for match in self._matches:
             is_own = match[0].queue_key == key
             yield tuple(one for one in match if not one.no_local) if is_own else match
@@ -116,6 +119,7 @@ class Audience:
     def next_slice(self) -> Steps[Slice]:
         if self._matches is None:
             lists = yield from self._open()
+            # Each list is sorted by queue, so merging puts a queue's subscriptions side by side.
             self._matches = groupby(merge(*lists), attrgetter("topic_id"))
         matches: list[_Match] = []
         for topic_id, subscribers in self._matches:
@@ -144,9 +148,9 @@ class SubscriptionMatcher:
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
-        self._version = 0
+        self._version = 0  # of the catalog from which both caches were filled
         self._cached_items = 0
-        self._slices: dict[tuple[str, _Filters], Slice] = {}
+        self._by_filters: dict[tuple[str, _Filters], Slice] = {}
         # Cached slices by namespace, topic name, and whether the QoS is above 0.
         self._by_name: dict[tuple[str, str, bool], Slice] = {}
 
@@ -157,27 +161,30 @@ class SubscriptionMatcher:
         return self._by_name.get((namespace, message.topic, message.qos > 0))
 
     def may_match(self, namespace: str, message: MqttMessage) -> bool:
+        """Returns False if the message certainly needs no copy, without a search."""
         return message.qos > 0 or self._catalog.filters.has_any(namespace, FilterKind.SHARE)
 
     def match(self, namespace: str, message: MqttMessage) -> Steps[tuple[Slice, Audience | None]]:
-        """Returns the first slice, and the source of the others if it is not the last."""
+        """Returns the first slice, and the source of the others if it is not the last.
+
+        Only an audience that fits in one slice is cached: first by its filters, and from the next
+        match on also by the topic name. The catalog may change at any `yield`, so a result is
+        cached only if the version is still that at which its computation began.
+        """
         catalog = self._catalog
-        matched = list[tuple[FilterKind, str]]()
-        searched_version = catalog.version
+        filters = list[tuple[FilterKind, str]]()
+        version_before_search = catalog.version
         for kind in _ALL_KINDS if message.qos else _KINDS_AT_QOS_0:
             found: list[str] = []
             yield from catalog.filters.find(namespace, kind, message.topic, found)
             if found:
-                matched += [(kind, one) for one in found]
+                filters += [(kind, topic_filter) for topic_filter in found]
         if self._version != catalog.version or self._cached_items > CACHED_ITEMS_MAX:
-            self._version = catalog.version
-            self._cached_items = 0
-            self._slices = {}
-            self._by_name = {}
-        key = (namespace, tuple(matched))
-        version = catalog.version
-        if (first_slice := self._slices.get(key)) is not None:
-            if searched_version == version:
+            self._reset_caches()
+        key = (namespace, tuple(filters))
+        version_after_search = catalog.version
+        if (first_slice := self._by_filters.get(key)) is not None:
+            if version_before_search == version_after_search:
                 if len(self._by_name) >= _CACHED_NAMES_MAX:
                     self._by_name = {}
                 self._by_name[namespace, message.topic, message.qos > 0] = first_slice
@@ -186,7 +193,14 @@ class SubscriptionMatcher:
         first_slice = yield from audience.next_slice()
         if not first_slice.is_last:
             return first_slice, audience
-        if version == catalog.version:
-            self._slices[key] = first_slice
-            self._cached_items += _ITEMS_PER_SLICE + len(matched) + 3 * len(first_slice)
+        if version_after_search == catalog.version:
+            self._by_filters[key] = first_slice
+            queue_items = _ITEMS_PER_QUEUE * len(first_slice)
+            self._cached_items += _ITEMS_PER_SLICE + len(filters) + queue_items
         return first_slice, None
+
+    def _reset_caches(self) -> None:
+        self._version = self._catalog.version
+        self._cached_items = 0
+        self._by_filters = {}
+        self._by_name = {}

@@ -1,6 +1,7 @@
 """Reads and changes the subscriptions of persistent MQTT sessions.
 
-They are stored in the catalog, as one attribute of the session's queue.
+They are stored in the catalog, as one attribute of the session's queue. A request with many filters
+is divided into *portions*, each of which rewrites the attribute once.
 """
 
 from __future__ import annotations
@@ -47,12 +48,15 @@ class MqttSubscription(NamedTuple):
 class ChangeFence:
     """Prevents a connection's delayed change from overwriting that of the client's next connection.
 
-    A change is derived only while the connection holds its client id, and applies only to the
-    revision that it was derived from. Any write of a successor therefore fences it. A successor
-    writes even without a change if a connection has ended uncleanly since the latest write.
+    A connection computes a new attribute only while it holds its client id, and the write succeeds
+    only if the attribute is still the one that it has read. Any write of the next connection
+    therefore makes a delayed write fail.
+
+    The attribute includes `unclean_epoch`. After a connection has ended uncleanly, the next request
+    thus changes the attribute even if it leaves the subscriptions as they are.
     """
 
-    check_held: Callable[[], None]  # raises RequestRefused
+    check_held: Callable[[], None]  # raises RequestRefused if the client id has been lost
     unclean_epoch: int  # of the latest connection that ended without a closing report
     is_unsettled: bool = False  # A change may still apply, so the connection must end uncleanly.
 
@@ -89,7 +93,7 @@ class SessionSubscriptions:
                 new_usage = usage.changed(
                     subscription.filter, filters.get(subscription.filter), encoded
                 )
-                refusals[index] = None if new_usage == usage else self._refusal(new_usage)
+                refusals[index] = None if new_usage == usage else self._exceeded_limit(new_usage)
                 if refusals[index] is None:
                     usage = new_usage
                     filters[subscription.filter] = encoded
@@ -98,7 +102,7 @@ class SessionSubscriptions:
             await self._change(queue, partial(change, portion), fence, call)
         return refusals
 
-    def _refusal(self, usage: _Usage) -> RequestRefused | None:
+    def _exceeded_limit(self, usage: _Usage) -> RequestRefused | None:
         has_higher_limit = self._catalog.counters.machine_version >= features.MQTT_HUBS
         bytes_max = FILTERS_BYTES_MAX if has_higher_limit else _EARLIER_BYTES_MAX
         for what, used, limit in (
@@ -117,8 +121,8 @@ class SessionSubscriptions:
         """Removes the subscriptions that have these filters, if any."""
 
         def change(portion: slice, filters: dict[str, bytes]) -> None:
-            for one in unwanted[portion]:
-                filters.pop(one, None)
+            for topic_filter in unwanted[portion]:
+                filters.pop(topic_filter, None)
 
         for portion in portions(unwanted):
             await self._change(queue, partial(change, portion), fence, call)
@@ -139,7 +143,8 @@ class SessionSubscriptions:
             filters = dict(zip(names, encoded_filters(former), strict=True))
             change(filters)
             stored = OpaqueFilters(filters=filters.values(), fenced_epoch=fence.unclean_epoch)
-            if (value := stored.SerializeToString()) != attribute:
+            value = stored.SerializeToString()
+            if value != attribute:
                 fence.is_unsettled = True
             return value
 
@@ -153,9 +158,9 @@ def stored_filters(queue: NamedQueue) -> Sequence[StoredFilter]:
     return decode_filters(queue.attributes.get(FILTERS_ATTRIBUTE, b"")).filters[:]
 
 
-def _subscription(one: StoredFilter) -> MqttSubscription:
+def _subscription(stored: StoredFilter) -> MqttSubscription:
     return MqttSubscription(
-        one.filter, one.qos, one.no_local, one.retain_as_published, one.identifier
+        stored.filter, stored.qos, stored.no_local, stored.retain_as_published, stored.identifier
     )
 
 
@@ -178,6 +183,7 @@ class _Usage(NamedTuple):
         return cls(len(filters), count_wildcards("".join(filters)), size)
 
     def changed(self, topic_filter: str, old: bytes | None, new: bytes) -> _Usage:
+        """Returns the usage after storing an encoded subscription, which may replace `old`."""
         if old is not None:
             return self._replace(size_bytes=self.size_bytes + len(new) - len(old))
         return _Usage(

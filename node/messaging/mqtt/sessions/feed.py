@@ -88,15 +88,17 @@ class RecordFeed:
         """Fetches if necessary, after a round of deliveries. The client accepts `room` more."""
         if not self._is_open:
             return
-        is_node_full = bool(self.records or self._is_behind) and self.context.read_ahead.is_scarce
+        needs_memory = bool(self.records or self._is_behind)
+        is_node_full = needs_memory and self.context.read_ahead.is_scarce
         if is_node_full and self.records and not room:
             # Give the memory back. The records are fetched again when the client has room.
             self._next_offset = self.records[0][0]
             self._is_behind = True
             self.free(sum(buffered_size(record) for _, record in self.records))
             self.records.clear()
-        is_wanted = self._buffered_bytes < BUFFER_BYTES_MAX // 2 and (room or not is_node_full)
-        if self._is_behind and is_wanted and not self._is_fetching:
+        is_buffer_low = self._buffered_bytes < BUFFER_BYTES_MAX // 2
+        may_buffer = room or not is_node_full  # A full node fetches only what it can deliver.
+        if self._is_behind and is_buffer_low and may_buffer and not self._is_fetching:
             fetching = self._fetch(room if is_node_full else RECORDS_MAX)
             with suppress(TaskGroupClosing):
                 self.context.tasks.start(fetching, name="session fetch")
@@ -104,7 +106,9 @@ class RecordFeed:
 
     def _accept(self, read: pb.MqttRecords) -> None:
         """Buffers the records that continue the feed, and ignores duplicates."""
-        self._is_behind |= read.has_more or read.first > self._next_offset
+        leaves_gap = read.first > self._next_offset
+        if read.has_more or leaves_gap:
+            self._is_behind = True
         if read.first <= self._next_offset < read.end:
             first = self._next_offset
             self._next_offset = read.end

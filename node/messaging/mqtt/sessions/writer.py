@@ -4,6 +4,12 @@ The session's state is replicated in its partition. A *report* lists what has ch
 previous one. Callers fill in the report that `later` or `now` returns.
 
 The leader may *defer* a report that nobody awaits, so that it shares the flush of a later entry.
+
+A report goes through these states:
+
+    collecting  It is `_next_report`, and `_timer` runs.
+    due         The timer has fired, or the report is urgent or full. It still collects changes.
+    in flight   `_run` has taken it, and repeats it until the leader has stored it.
 """
 
 from __future__ import annotations
@@ -29,11 +35,12 @@ _CLOSING_S = 60.0  # Later, the leader finds out by itself that the connection i
 
 @dataclass(slots=True)
 class Report:
-    """Collects the fields of a MqttProgress. `stored` are called once it is durable."""
+    """Collects the fields of a MqttProgress. `on_stored` are called once it is durable."""
 
     # Offsets of records
-    held: dict[int, None] = field(default_factory=dict)  # in flight
-    spare_ids: dict[int, int] = field(default_factory=dict)  # to a packet id other than the usual
+    held: dict[int, None] = field(default_factory=dict)  # in flight to the client
+    # The packet id of each record that cannot use the id that follows from its offset
+    spare_ids: dict[int, int] = field(default_factory=dict)
     settled: list[int] = field(default_factory=list)  # acknowledged
     expired: list[int] = field(default_factory=list)  # before they were sent
     discarded: list[int] = field(default_factory=list)  # settled without being sent
@@ -42,9 +49,9 @@ class Report:
     completed: list[int] = field(default_factory=list)  # PUBCOMP
     received: list[int] = field(default_factory=list)  # PUBLISH
     forgotten: list[int] = field(default_factory=list)  # PUBREL
-    closing_expiry_s: int | None = None
+    closing_expiry_s: int | None = None  # the session's expiry; only the last report has it
     is_urgent: bool = False
-    stored: list[Callable[[], None]] = field(default_factory=list)
+    on_stored: list[Callable[[], None]] = field(default_factory=list)
 
     @property
     def is_awaited(self) -> bool:
@@ -83,17 +90,17 @@ class ProgressWriter:
     _sequence: int = 0
     _timer: asyncio.TimerHandle | None = None
     _is_due: bool = False
-    _is_running: bool = False
-    _closes_by: Deadline | None = None
+    _is_running: bool = False  # A task is in `_run`.
+    _closes_by: Deadline | None = None  # After `close`, retries end at this time.
     _deferral: asyncio.Timeout | None = None  # while the leader may be deferring a report
 
     def later(self) -> Report:
         """Returns the next report, which is sent within LINGER_S or behind the one in flight."""
         if (report := self._next_report) is None:
             report = self._next_report = Report()
-            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._send)
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._mark_due)
         elif len(report.settled) + len(report.expired) >= _LINGERING_MAX:
-            self._send()
+            self._mark_due()
         return report
 
     def now(self, stored: Callable[[], None] | None = None) -> Report:
@@ -101,8 +108,8 @@ class ProgressWriter:
         report = self.later()
         report.is_urgent = True
         if stored is not None:
-            report.stored.append(stored)
-        self._send()
+            report.on_stored.append(stored)
+        self._mark_due()
         return report
 
     @property
@@ -123,17 +130,18 @@ class ProgressWriter:
             self.has_ended = True
             if self._timer is not None:
                 self._timer.cancel()
-            ended, self.ended = self.ended, ignore
+            ended = self.ended
+            self.ended = ignore  # This drops the reference to the callback's owner.
             ended(why)
 
     @property
     def _is_next_awaited(self) -> bool:
         return self._next_report is not None and self._next_report.is_awaited
 
-    def _send(self) -> None:
+    def _mark_due(self) -> None:
         self._is_due = True
         if self._deferral is not None and self._is_next_awaited:
-            self._deferral.reschedule(0)
+            self._deferral.reschedule(0)  # This interrupts `_ask_deferred` at once.
             self._deferral = None
         if not (self._is_running or self.has_ended):
             with suppress(TaskGroupClosing):
@@ -151,8 +159,8 @@ class ProgressWriter:
                     self._timer = None
                 await self._store(report)
                 if not self.has_ended:
-                    for stored in report.stored:
-                        stored()
+                    for callback in report.on_stored:
+                        callback()
                 if report.closing_expiry_s is not None:
                     self.end(None)
         except RequestRefused as refused:
@@ -163,6 +171,7 @@ class ProgressWriter:
     async def _store(self, report: Report) -> None:
         self._sequence += 1
         change = pb.MqttSessionChange(epoch=self.epoch, progress=report.encode(self._sequence))
+        # The lane is a semaphore that limits the concurrent requests of many sessions.
         lane = self.context.turn(self.group_id)
         while not self.has_ended:
             try:

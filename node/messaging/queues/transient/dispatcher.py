@@ -3,6 +3,9 @@
 Consumers take turns in a `ReceiverRotation`, until a selector, a message group or a takeover
 requires `TargetedConsumers`. Messages expire only at the head of the queue, so its counts include
 expired messages behind the head.
+
+A message may be *spilled* to a page on disk. Dispatching stops while the head's page is being
+loaded or the outbox of dead letters is full, and the queue's `Wakeup` resumes it.
 """
 
 from __future__ import annotations
@@ -119,6 +122,7 @@ class MemoryDispatcher:
     def dispatch(self, now: float) -> None:
         """Delivers or drops messages from the head, until the head has to wait."""
         if self.targeted is not None:
+            # The rotation then has no receiver awake, so the loop below only drops messages.
             self._dispatch_targeted(self.targeted, now)
         dropped = 0
         while (head := self._available_head()) is not None:

@@ -34,7 +34,7 @@ _BYTES_PER_TURN = 4 << 20
 
 @dataclass(slots=True)
 class _PreparedTransaction:
-    overdue: asyncio.TimerHandle
+    overdue_timer: asyncio.TimerHandle
     # (queue, record, reservation, charged bytes). Copies of one message share their record.
     copies: deque[tuple[InMemoryQueue, bytes, Reservation, int]] = field(default_factory=deque)
     queues: dict[InMemoryQueue, None] = field(default_factory=dict)
@@ -69,8 +69,12 @@ class PreparedCopies:
             loop = asyncio.get_running_loop()
             timer = loop.call_later(_REPORT_TIMEOUT_S, self.overdue.put_nowait, transaction)
             prepared = self._open[transaction] = _PreparedTransaction(timer)
-        is_shared = bool(prepared.copies) and prepared.copies[-1][1] is data
-        size = MESSAGE_OVERHEAD_BYTES + (0 if is_shared else len(data))
+        size = MESSAGE_OVERHEAD_BYTES
+        previous_data = None
+        if prepared.copies:
+            _, previous_data, _, _ = prepared.copies[-1]
+        if data is not previous_data:  # A shared record is charged only for its first copy.
+            size += len(data)
         if self.used_bytes + size > PREPARED_BYTES_MAX:
             text = f"the node of queue {queue.name} holds too many messages of open transactions"
             limit = "transient_prepared_bytes", PREPARED_BYTES_MAX
@@ -104,9 +108,9 @@ class PreparedCopies:
                 turn_bytes = 0
                 await asyncio.sleep(0)
                 await self._spill.caught_up()
-        if self._open.get(transaction) is prepared:
+        if self._open.get(transaction) is prepared:  # An overlapping call may have removed it.
             del self._open[transaction]
-            prepared.overdue.cancel()
+            prepared.overdue_timer.cancel()
             for queue in prepared.queues:
                 others = self._transaction_counts.pop(queue) - 1
                 if others:
