@@ -2,6 +2,9 @@
 
 The partition of such a topic is an *instance* of a shared Raft group. Small instances are exported
 whole. The caller captures the others one by one.
+
+A response may fill up before it has all requested topics. Its `count` says how many it covers, and
+the caller asks again for the rest.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ TOPICS_MAX = 2_000  # in one request or response
 SMALL_BYTES_MAX = 256 << 10  # A larger instance is captured like any partition.
 _TOPICS_PER_STEP = 16
 _BATCHES_PER_STEP = 100
+_TOPICS_PER_SIZE_CHECK = 100  # Each check measures the whole response.
 
 
 class SharedExporter:
@@ -77,7 +81,8 @@ class SharedExporter:
                     is_hidden=topic.is_hidden,
                     is_shared=True,
                 )
-            if count == TOPICS_MAX or (count % 100 == 0 and response.ByteSize() >= PAGE_BYTES):
+            checks_size = count % _TOPICS_PER_SIZE_CHECK == 0
+            if count == TOPICS_MAX or (checks_size and response.ByteSize() >= PAGE_BYTES):
                 response.next_after = number
                 break
         return response
@@ -156,13 +161,14 @@ class SharedExporter:
         request: pb.ExportInstancesRequest,
         response: pb.ExportInstancesResponse,
     ) -> None:
+        """Adds the small instances to the response, and lists the others in `large`."""
         pack = pb.BackupInstances()
         size = 0
         async for number in PacedItems(request.numbers, _TOPICS_PER_STEP):
             response.count += 1
             instance = None
             with suppress(CorruptRow):  # Reading it as a partition will have it repaired.
-                instance = await self._instance(stored, records, number, response)
+                instance = await self._export_if_small(stored, records, number, response)
             if instance is None:
                 response.large.append(number)
             else:
@@ -172,32 +178,33 @@ class SharedExporter:
                     break
         response.instances = pack.SerializeToString()
 
-    async def _instance(
+    async def _export_if_small(
         self,
         stored: StoredInstances,
         records: EngineSnapshot,
         number: int,
         response: pb.ExportInstancesResponse,
     ) -> pb.BackupInstance | None:
-        """Returns an instance's state and records, or None if it has to be captured by itself."""
+        """Returns an instance's state and records, or None if it has to be captured by itself. It
+        also updates `has_transactions` and `instance_indexes` of the response."""
         head = stored.head(number)
         if head is None:
             topic = self._catalog.topic(number)
             if topic and not topic.is_shared:
                 return None  # It has moved to a group of its own.
-        if (segments := _unless_large(stored.segments(number, head))) is None:
+        if (segments := _collect_unless_large(stored.segments(number, head))) is None:
             return None
         machine = PartitionMachine.restored(0, segments)
         response.has_transactions |= machine.transactions.last_ended() is not None
         if (batches := await _few_batches(machine, stored.index(number, records))) is None:
             return None
         response.instance_indexes[number] = head.applied_index if head else 0
-        offsets = sum(end - first for first, end in machine.live_ranges())
+        live_offset_count = sum(end - first for first, end in machine.live_ranges())
         return pb.BackupInstance(
             number=number,
             state=pack_segments(segments),
             batches=batches,
-            records=offsets - unrestored_records(machine),
+            records=live_offset_count - unrestored_records(machine),
         )
 
 
@@ -212,7 +219,9 @@ def _check_count(count: int) -> None:
         raise bad_request("numbers", f"at most {TOPICS_MAX} topics are allowed at a time")
 
 
-def _unless_large(segments: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
+def _collect_unless_large(
+    segments: Iterator[tuple[bytes, bytes]],
+) -> list[tuple[bytes, bytes]] | None:
     collected = []
     size = 0
     for name, data in segments:
@@ -232,8 +241,16 @@ async def _few_batches(machine: PartitionMachine, index: InstanceIndex) -> pb.Ba
     size = sum(row_bytes(row) + len(row.columns) for row in rows)
     if len(rows) > BATCHES_MAX or size > SMALL_BYTES_MAX:
         return None
+    return await _live_batches(machine, index, rows)
+
+
+async def _live_batches(
+    machine: PartitionMachine, index: InstanceIndex, rows: deque[RecordRow]
+) -> pb.BackupBatches | None:
+    """Returns the batches of the rows that overlap the undeleted ranges, with a gap for offsets
+    that have no row. Returns None if the gaps make them too many."""
     page = pb.BackupBatches()
-    offset = 0
+    offset = 0  # Everything below it has been added or is deleted.
     for first, end in machine.live_ranges():
         offset = max(offset, first)
         while rows and rows[0].base_offset < end:
@@ -257,6 +274,7 @@ def _add_missing(page: pb.BackupBatches, machine: PartitionMachine, first: int, 
 
 
 def _batch(machine: PartitionMachine, index: InstanceIndex, row: RecordRow) -> bytes:
+    """Returns a row's batch, which is empty if none of its records is left. Raises CorruptRow."""
     if machine.compacted and machine.compacted.skip(row.base_offset) >= row.next_offset:
         return b""
     try:

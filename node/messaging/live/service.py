@@ -58,9 +58,10 @@ class LiveFanOut:
         self._spaces: dict[Space, SpaceSubscribers] = {}
         self._links: dict[int, LiveLink] = {}
         self._answers = LatestAnswers[asyncio.Future[pb.LiveForwardResponse]]()
-        self._reported_until: dict[int, float] = {}  # until when each node may skip some space
+        # By node: until when it may skip a space that this node has reported to it as empty.
+        self._reported_until: dict[int, float] = {}
         # This node may have reported empty spaces just before it restarted.
-        self._earlier_run_until = self._now() + _REPORTED_S
+        self._reported_before_restart_until = self._now() + _REPORTED_S
         self._announcements: dict[asyncio.Task[None], None] = {}
         cluster.calls.serve(FORWARD, self._serve_forward)
         cluster.calls.serve(_ANNOUNCE, self._serve_announcement)
@@ -124,7 +125,7 @@ class LiveFanOut:
         self._reported_until = {}
         now = self._now()
         for node_id in dict.fromkeys((*reported, *self._cluster.peers)):
-            left_s = max(reported.get(node_id, 0.0), self._earlier_run_until) - now
+            left_s = max(reported.get(node_id, 0.0), self._reported_before_restart_until) - now
             if left_s > 0:
                 self._start_announcement(self._announce_to(node_id, left_s))
 
@@ -175,7 +176,7 @@ class LiveFanOut:
         self.counters.live_published_messages += 1
         links = [link for link in self._peer_links() if link.accepts(message)]
         if links and done is not None:
-            done = _Sum(len(links) + 1, done).add
+            done = _Sum(len(links) + 1, done).add  # This node reports a count too.
         for link in links:
             message.candidate_nodes += 1
             link.submit(message, done)
@@ -217,9 +218,12 @@ class LiveFanOut:
         if (answer := self._answers.repeated(request.sender_token, request.sequence)) is None:
             answer = self._accept(request)
             self._answers.remember(request.sender_token, request.sequence, answer)
+        # A repeat of the request shares this future, so a cancelled call must not cancel it.
         return answer.result() if answer.done() else await asyncio.shield(answer)
 
     def _accept(self, request: pb.LiveForwardRequest) -> asyncio.Future[pb.LiveForwardResponse]:
+        """Delivers forwarded messages, which come in *runs* of one space. The answer has the number
+        of deliveries of each message, and the first position of each run in an empty space."""
         answer = _Answer(sum(len(run.topics) for run in request.runs))
         position = 0
         for run in request.runs:

@@ -125,7 +125,7 @@ class Promoter:
     async def _halt_here(
         self, host: LocalReplica, step: pb.PromotionStep
     ) -> pb.PromotionStepResult:
-        """Waits for the catalog in which the mirror is halting, which stops the copying here."""
+        """Makes the group refuse the commands that were proposed before the halt."""
         await self._context.require_catalog(host, step.catalog_version)
         return pb.PromotionStepResult(has_decisions=bool(await self._topics_to_judge(host, step)))
 

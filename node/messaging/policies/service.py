@@ -119,8 +119,8 @@ class PolicyService:
         added: list[pb.Policy],
         deadline: Deadline,
     ) -> pb.PolicyImpact | None:
-        """Estimates the change and refuses a loss of data. Returns None if a real change allows the
-        loss anyway."""
+        """Estimates the effect of replacing one policy with `added`, and refuses a loss of data.
+        With `validate_only` it refuses nothing. Otherwise `allow_data_loss` skips the estimate."""
         if request.allow_data_loss and not request.validate_only:
             return None
         before = policies_of(self._catalog)
@@ -142,8 +142,10 @@ class PolicyService:
         if former is None or not changes_reach(former, policy):
             return []
         after = _changed(policies_of(self._catalog), former, [policy] if policy else [])
-        found = await ttl_successors(self._catalog, former, after, Deadline(deadline.left_s() / 4))
-        return list(filter(None, (self._inheriting(one, former) for one in found)))
+        search_deadline = Deadline(deadline.left_s() / 4)  # The estimate and the change follow.
+        candidates = await ttl_successors(self._catalog, former, after, search_deadline)
+        updated = (self._with_inherited_history(candidate, former) for candidate in candidates)
+        return [successor for successor in updated if successor is not None]
 
     async def _pass_on_history(
         self, former: pb.Policy, successors: list[pb.Policy], deadline: Deadline
@@ -151,13 +153,13 @@ class PolicyService:
         """Stores the successors before `former` changes, so a failure between expires nothing."""
 
         def put(successor: pb.Policy, request_id: int) -> PutObject | None:
-            changed = self._inheriting(successor, former)
+            changed = self._with_inherited_history(successor, former)
             return None if changed is None else self._put(changed, request_id)
 
         for successor in successors:
             await self.objects.write(partial(put, successor), deadline)
 
-    def _inheriting(self, successor: pb.Policy, former: pb.Policy) -> pb.Policy | None:
+    def _with_inherited_history(self, successor: pb.Policy, former: pb.Policy) -> pb.Policy | None:
         """Returns the successor with the history of `former`, or None if it needs none. It reads
         both policies again, since another request may have changed them."""
         changed = self._stored(successor)
@@ -175,6 +177,8 @@ class PolicyService:
         return self._catalog.object_by_name(*identity_of(policy))
 
     def _put(self, policy: pb.Policy, request_id: int) -> PutObject | None:
+        """Returns the command that stores the policy, or None if it is unchanged. A policy that a
+        mirror has copied is written anyway, which marks it as defined in this cluster too."""
         row = self._row_of(policy)
         value = policy.SerializeToString(deterministic=True)
         if row is not None and row.value == value and not self._catalog.mirrors_of(row):

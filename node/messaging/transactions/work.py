@@ -49,15 +49,16 @@ class PartitionWork:
     def inputs(self) -> list[tuple[list[QueueAcks], list[PositionCommit]]]:
         """Divides the acknowledgements and positions into commands that apply quickly."""
         parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
-        runs = 0
+        part_cost = 0  # of the last part, in runs
         for acks in self.acks:
             # `acknowledged` has three numbers for each run, of which the last is its length.
-            count = len(acks.acknowledged) // 3 + len(acks.given_up) + _RUNS_PER_REQUEST
-            count += sum(acks.acknowledged[2::3]) // _RECORDS_PER_RUN
-            runs += count
-            if runs > _RUNS_PER_COMMAND or not parts:
+            run_count = len(acks.acknowledged) // 3 + len(acks.given_up)
+            record_count = sum(acks.acknowledged[2::3])
+            cost = _RUNS_PER_REQUEST + run_count + record_count // _RECORDS_PER_RUN
+            part_cost += cost
+            if part_cost > _RUNS_PER_COMMAND or not parts:
                 parts.append(([], []))
-                runs = count
+                part_cost = cost
             last_acks, _ = parts[-1]
             last_acks.append(acks)
         if self.positions:
@@ -80,7 +81,7 @@ class StepWork:
         self.transient: list[RoutedMessage] = []
         self.size = 0
         self.held_bytes = 0  # Copies that share a batch count once.
-        self._held_ids: set[int] = set()
+        self._held_ids: set[int] = set()  # the `id` of each batch in `held_bytes`
         self._random = random
         self._keyless: dict[int, int] = {}  # the partition of records without a key, by topic
 

@@ -4,6 +4,10 @@ Local topics that conflict with the source, and copies that have diverged from i
 set-aside namespace. Conflicting definitions are deleted. The request is `Conflicts.REPLACE` in the
 mirror's row. Every step may be repeated, and the last one clears the request, which restarts the
 followers and lists the source again.
+
+The mirror first *lists* the source's catalog, and stores a `RowProblem` for each row that it cannot
+copy. A *survey* then adds a problem for each *leftover*: a local row that both clusters once had,
+and that the source now lacks. A problem's `subject` is a kind and a name, as in `topic NAME`.
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ class Replacement:
             return has_page(COPIED, key) or has_page(PROBLEM, key)
 
         def keeps_user(name: str) -> bool:
+            """Returns whether a local user has a problem other than being a leftover."""
             page = self._catalog.mirror_page(self._mirror, PROBLEM, keys.key("user", name).encode())
             return page is not None and LEFTOVER.encode() not in page
 
@@ -129,8 +134,8 @@ class Replacement:
         catalog = self._catalog
         diverged = dict[str, None]()
 
-        async def check(place: tuple[Topic, int]) -> None:
-            topic, partition = place
+        async def check(topic_partition: tuple[Topic, int]) -> None:
+            topic, partition = topic_partition
             if all_copies or await self._has_diverged(topic.group_ids[partition], topic, partition):
                 diverged[topic.topic_id] = None
 
@@ -163,6 +168,7 @@ class Replacement:
         # After a recovery of this cluster's controller, a copy may turn out to be promoted.
         if extent.forked_topic_id or not (extent.lineage or extent.next_offset):
             return False
+        # Only the description of the source's log is needed, not its entries.
         request = pb.Pull(partition=partition, lineage=extent.lineage, at_once=True, bytes_max=1)
         request.topic_id = topic.source_id if topic else ""
         if extent.HasField("source_index"):
@@ -171,7 +177,8 @@ class Replacement:
         if result.HasField("error") and RequestRefused.from_error(result.error).reason in _GONE:
             return True
         is_shorter = self._link.checked(result).next_offset < extent.next_offset
-        return is_shorter or request.lineage not in ("", result.lineage)
+        has_other_history = request.lineage not in ("", result.lineage)
+        return is_shorter or has_other_history
 
     async def _set_aside(self, topic_ids: list[str]) -> None:
         keep_ms = self._run.keep_deleted_ms
@@ -196,11 +203,11 @@ async def taken_over(run: MirrorRun, link: SourceLink) -> list[Selection]:
     if any(mirror.state not in _NOT_COPYING for mirror in theirs):
         return []  # The source still copies this cluster, and does not list such copies.
     promoted = [mirror for mirror in theirs if mirror.state == api.MIRROR_STATE_PROMOTED]
-    return [checked_selection(mirror.config) for mirror in promoted] + [
-        selection_of(row.config)
-        for row in catalog.mirrors.values()
-        if row.phase is MirrorPhase.HANDED_OVER and row.peer_cluster_id == run.row.peer_cluster_id
-    ]
+    selections = [checked_selection(mirror.config) for mirror in promoted]
+    for row in catalog.mirrors.values():
+        if row.phase is MirrorPhase.HANDED_OVER and row.peer_cluster_id == run.row.peer_cluster_id:
+            selections.append(selection_of(row.config))
+    return selections
 
 
 async def leftovers(
@@ -265,6 +272,7 @@ def _pages(catalog: TopicCatalog, *, with_shared: bool) -> Iterator[list[Any]]:
 def _is_selected(catalog: TopicCatalog, selection: Selection, key: str, row: object) -> bool:
     if isinstance(row, Topic):
         return selection.has_topic(row)
+    # A definition is selected if the catalog feed would send it to a standby with this selection.
     response = pb.ReadCatalogResponse()
     SelectedRows(catalog, selection, response).add(key, reports_absence=False)
     return any(one.key == key for one in response.rows)

@@ -12,7 +12,7 @@ import logging
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
@@ -44,6 +44,8 @@ BATCH_MESSAGES_MAX = 500  # The dedup window of a session has to be larger.
 # Skipped records can be read again, so their position is committed only so often.
 _LAZY_COMMIT_S = 1.0
 _RETRY_S_MAX = 5.0
+_FAILURES_BEFORE_WARNING = 3
+_UPDATED_GROUPS_PER_S = 10_000
 # These are the estimated costs of skipping a record, of matching a filter, and of converting one.
 _SKIP_US = 3
 _MATCH_US = 5
@@ -106,7 +108,7 @@ class _Forwarder:
                 except (CorruptEntry, CorruptRow) as error:
                     await self._context.router.repair(local, error)
                 except _FAILURES as error:
-                    if failures == 3:
+                    if failures == _FAILURES_BEFORE_WARNING:
                         logger.warning("group %d: an MQTT mapping waits: %s", local.group_id, error)
                 failures += 1
                 await asyncio.sleep(backoff_s(failures, RETRY_S, _RETRY_S_MAX))
@@ -121,19 +123,17 @@ class _Forwarder:
         position = machine.positions.get(self._subscription_id)
         if position is None or position != self._committed:
             await self._resume()
-        elif self._outgoing:
+            return
+        has_uncommitted = self._offset > position.position
+        if self._outgoing:
             await self._publish()
-        elif self._offset > position.position and (
-            self._needs_commit or not self._commit_due.left_s()
-        ):
+        elif has_uncommitted and (self._needs_commit or not self._commit_due.left_s()):
             await self._commit(position)
         elif self._offset < machine.stable_offset:
             await self._read(position)
         else:
-            is_behind = self._offset > position.position
-            await wait_at_most(
-                self._commit_due.left_s() if is_behind else None, self._changed.wait()
-            )
+            wait_s = self._commit_due.left_s() if has_uncommitted else None
+            await wait_at_most(wait_s, self._changed.wait())
 
     async def _resume(self) -> None:
         """Continues at the stored position, which may be new or have been moved by an operator."""
@@ -143,6 +143,7 @@ class _Forwarder:
         row = context.router.catalog.subscription_by_id(self._subscription_id)
         if topic and row and local.store.machine.positions.get(self._subscription_id) is None:
             await context.subscriptions.begin(topic, row, Deadline(HOLD_S))
+        # An added partition waits for the earlier records of its keys in other partitions.
         async for _ in every(SLOW_RETRY_S, at_once=True):
             if await context.order.may_begin(local, self._subscription_id):
                 break
@@ -246,6 +247,11 @@ def _is_final(refused: RequestRefused) -> bool:
     return error.outcome_known and not error.retriable and refused.reason != "READ_ONLY"
 
 
+class _RunningForwarder(NamedTuple):
+    local: LocalReplica
+    task: asyncio.Task[NoReturn]
+
+
 class OutboundMappings:
     """Runs a forwarder for each writable partition of a mapped topic that this node leads."""
 
@@ -257,7 +263,7 @@ class OutboundMappings:
         self._changed = asyncio.Event()
         self._watched: set[int] = set()  # the partitions, and the groups that hold them
         # The forwarders, by group id, leader term and subscription id.
-        self._running: dict[tuple[int, int, str], tuple[LocalReplica, asyncio.Task[NoReturn]]] = {}
+        self._running: dict[tuple[int, int, str], _RunningForwarder] = {}
         router.watch_edits(self._changed.set)
         router.watch_read_only(self._changed.set)
         router.watch_led(self._led_changed)
@@ -278,18 +284,19 @@ class OutboundMappings:
             self._changed.clear()
             self._update_forwarders()
             if self._watched:  # An update visits all mapped partitions, so its rate is limited.
-                await asyncio.sleep(len(self._watched) / 10_000)
+                await asyncio.sleep(len(self._watched) / _UPDATED_GROUPS_PER_S)
             await self._changed.wait()
 
     def _update_forwarders(self) -> None:
         earlier, self._running = self._running, {}
         for local, target in self._led_partitions():
             key = local.group_id, local.store.leader_term, target.row.subscription_id
-            if key in earlier and earlier[key][0] is local:
+            if key in earlier and earlier[key].local is local:
                 self._running[key] = earlier.pop(key)
             else:
                 forwarder = _Forwarder(self._context, self._directory, local, target)
-                self._running[key] = local, self._tasks.start(forwarder.run(), name="mqtt mapping")
+                task = self._tasks.start(forwarder.run(), name="mqtt mapping")
+                self._running[key] = _RunningForwarder(local, task)
         for _, task in earlier.values():
             task.cancel()
 

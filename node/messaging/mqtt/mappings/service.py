@@ -50,6 +50,7 @@ SUBSCRIPTION = "mqtt-mapping"
 
 OUTBOX_PREFIX = "_mqtt."
 _OUTBOX_CONFIG = admin_pb2.TopicConfig(retention_consumed=True, record_bytes_max=BYTES_LIMIT)
+# In a DeclareQueue command, this means that the topic exists already.
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
 
@@ -89,10 +90,16 @@ class MappingService:
         if identity(mapping) not in existing and len(existing) >= MAPPINGS_MAX:
             text = f"the cluster can have {MAPPINGS_MAX} MQTT mappings at most"
             raise RequestRefused("QUOTA", text, limit=("mqtt_mappings", MAPPINGS_MAX))
-        inbound = MappedFilter(topic_filter=mapping.topic_filter, swaps_dots=mapping.swap_dots)
-        outbound = MappedFilter(qos=mapping.qos if mapping.HasField("qos") else 1)
-        outbound.MergeFrom(inbound)
-        inbound.has_kafka_hash = mapping.kafka_key_hash
+        inbound = MappedFilter(
+            topic_filter=mapping.topic_filter,
+            swaps_dots=mapping.swap_dots,
+            has_kafka_hash=mapping.kafka_key_hash,
+        )
+        outbound = MappedFilter(
+            topic_filter=mapping.topic_filter,
+            swaps_dots=mapping.swap_dots,
+            qos=mapping.qos if mapping.HasField("qos") else 1,
+        )
         await self._store(
             mapping,
             inbound=None if mapping.direction == pb.MQTT_DIRECTION_OUT else inbound,
@@ -126,6 +133,7 @@ class MappingService:
                     )
                 elif topic is not None:
                     mapping.topic = topic.name
+                # If the other direction came first, this one is added to its mapping.
                 mapping = mappings.setdefault(identity(mapping), mapping)
                 mapping.kafka_key_hash |= mapped.has_kafka_hash
                 mapping.swap_dots = mapped.swaps_dots
@@ -157,19 +165,31 @@ class MappingService:
         direction comes first, because it is more likely to fail."""
         deadline = Deadline.of(call)
         for kind, wanted in ((MQTT_OUTBOUND_KIND, outbound), (MQTT_INBOUND_KIND, inbound)):
-            while True:
-                await self.objects.write(partial(self._change, kind, mapping, wanted), deadline)
-                target = self._target(kind, mapping)
-                if target is None or target.filters:
-                    break
-                await self._remove(target, call)
-                if not deadline.left_s():
-                    raise RequestRefused("OUTCOME_UNKNOWN", "the mapping is not complete")
+            target = await self._store_direction(kind, mapping, wanted, call, deadline)
             if target and (row := self._catalog.subscription_by_id(target.row.subscription_id)):
                 topic = self._catalog.topic(row.topic)
                 assert topic is not None, f"subscription {row.subscription_id} has no topic"
                 await self.subscriptions.begin(topic, row, deadline)
         await self.barrier.spread()
+
+    async def _store_direction(
+        self,
+        kind: str,
+        mapping: pb.MqttMapping,
+        wanted: MappedFilter | None,
+        call: Call,
+        deadline: Deadline,
+    ) -> TargetMappings | None:
+        """Sets or removes one filter, and returns the target's object if it still exists. An empty
+        object is deleted, and the change is then tried again."""
+        while True:
+            await self.objects.write(partial(self._change, kind, mapping, wanted), deadline)
+            target = self._target(kind, mapping)
+            if target is None or target.filters:
+                return target
+            await self._remove(target, call)
+            if not deadline.left_s():
+                raise RequestRefused("OUTCOME_UNKNOWN", "the mapping is not complete")
 
     def _target(self, kind: str, mapping: pb.MqttMapping) -> TargetMappings | None:
         topic = self._catalog.topic_by_name(mapping.topic) if mapping.topic else None
@@ -187,8 +207,10 @@ class MappingService:
         if (target := self._target(kind, mapping)) is None:
             return None if wanted is None else self._creation(kind, mapping, wanted, request_id)
         filters = _with_filter(target.filters, mapping.topic_filter, wanted)
+        # A mirror's copy is written even without a change, which marks it as defined here too.
         becomes_local = wanted is not None and self._catalog.mirrors_of(target.row)
-        if not target.filters or (filters == target.filters and not becomes_local):
+        is_being_deleted = not target.filters
+        if is_being_deleted or (filters == target.filters and not becomes_local):
             return None
         value = StoredMappings(exchange=mapping.exchange, filters=filters).SerializeToString()
         return o.PutObject.over(target.row, kind, target.row.name, value, request_id)
@@ -221,6 +243,7 @@ class MappingService:
             text = f"topic {topic.name} has a subscription {SUBSCRIPTION} already: delete it first"
             raise RequestRefused("ALREADY_EXISTS", text)
         config = admin_pb2.SubscriptionConfig(kind=admin_pb2.SUBSCRIPTION_KIND_STREAM)
+        # An existing topic's earlier records are not published. A new outbox has none.
         start = StartPosition(latest=Latest()) if topic else StartPosition(earliest=Earliest())
         return o.DeclareQueue(
             put=put,

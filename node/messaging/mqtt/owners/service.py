@@ -3,6 +3,9 @@
 Each client id hashes to a partition of an internal topic, its *coordinator*. This service claims
 the ids of this node's connections (lease.py), and runs the coordinators that this node leads
 (coordinator.py).
+
+A node holds all its claims at one coordinator under one *lease*, so they end if the node dies. A
+client's *will* is the message to publish when its connection is lost.
 """
 
 from __future__ import annotations
@@ -103,7 +106,9 @@ class SessionOwners:
                 will_delay_ms=will_delay_ms,
                 owner=owner,
             )
-            return await self._lease(group_among(topic.group_ids, key)).claim(change, on_lost)
+            return await self._ensure_lease(group_among(topic.group_ids, key)).claim(
+                change, on_lost
+            )
 
         try:
             async with asyncio.timeout(CLAIM_S):
@@ -120,7 +125,8 @@ class SessionOwners:
     ) -> dict[str, int]:
         """Returns the node of each client that is connected. Raises RequestRefused NO_LEADER."""
         coordinators = await self._placement.existing(deadline)
-        requests: dict[int, pb.MqttOwnersRequest] = {}
+        requests: dict[int, pb.MqttOwnersRequest] = {}  # by group id
+        # The first claim creates the coordinators, so without them no client is connected.
         for client_id in client_ids if coordinators else ():
             key = f"{namespace}/{client_id}"
             request = requests.setdefault(group_among(coordinators, key), pb.MqttOwnersRequest())
@@ -143,7 +149,7 @@ class SessionOwners:
 
         await poll_until(is_done, QUICK_RETRY_S, Deadline(within_s))
 
-    def _lease(self, group_id: int) -> NodeLease:
+    def _ensure_lease(self, group_id: int) -> NodeLease:
         lease = self._leases.get(group_id)
         if lease is None or lease.has_ended:
             lease = self._leases[group_id] = NodeLease(
@@ -161,17 +167,17 @@ class SessionOwners:
     async def _renew_here(
         self, local: LocalReplica, request: pb.MqttLeaseRequest
     ) -> pb.MqttLeaseResponse:
-        return await self._term(local).renew(request)
+        return await self._ensure_term(local).renew(request)
 
     async def _change_here(
         self, local: LocalReplica, request: pb.MqttClaimChanges
     ) -> pb.MqttClaimsChanged:
-        return await self._term(local).change(request)
+        return await self._ensure_term(local).change(request)
 
     async def _owners_here(
         self, local: LocalReplica, request: pb.MqttOwnersRequest
     ) -> pb.MqttOwners:
-        return await self._term(local).owners(request)
+        return await self._ensure_term(local).owners(request)
 
     def _leader_changed(self, group_id: int) -> None:
         topic = self._placement.known
@@ -186,11 +192,13 @@ class SessionOwners:
         if (local := self._router.led_here(group_id)) is not None:
             rows = local.store.machine.group_rows.groups
             # The key LEASES keeps one row, with the last epoch, even without any lease.
-            if len(rows) > 1 or len(rows.get(LEASES, ())) > 1:
+            has_leases = len(rows.get(LEASES, ())) > 1
+            has_other_keys = len(rows) > 1
+            if has_leases or has_other_keys:
                 with suppress(TaskGroupClosing):
-                    self._term(local)
+                    self._ensure_term(local)
 
-    def _term(self, local: LocalReplica) -> CoordinatorTerm:
+    def _ensure_term(self, local: LocalReplica) -> CoordinatorTerm:
         """Returns the coordinator for the leader's current term, and starts it if necessary."""
         if (term := self._terms.get(local.group_id)) is not None:
             if term.rows.is_current:

@@ -78,7 +78,7 @@ class SessionCalls:
     ) -> pb.MqttSessionStatus:
         """Gives the session to a new connection, unless a later one has it."""
         require_writable(self._router.catalog, local.topic)
-        if local.store.machine.mqtt.serves(change.epoch):
+        if local.store.machine.mqtt.serves(change.epoch):  # The request is a repeat.
             await local.group.read_index()
         else:
             subscription_id = change.open.subscription_id
@@ -117,24 +117,26 @@ class SessionCalls:
         if not change.progress.HasField("closing_expiry_s"):
             return None
         subscription_id = _instance(host, topic).machine.mqtt.state.subscription_id
-        rest_ms = self._expiry_ms(subscription_id, change.progress.closing_expiry_s)
-        is_changed = await self._change_parked(host, topic, change, rest_ms)
+        load_after_ms = self._expiry_ms(subscription_id, change.progress.closing_expiry_s)
+        is_changed = await self._change_parked(host, topic, change, load_after_ms)
         return Empty() if is_changed else None
 
     def _expiry_ms(self, subscription_id: str, expiry_s: int) -> float:
+        """Returns how long the session lasts offline: the client's wish, within any limit."""
         own_ms = inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000
         return min(own_ms, self._leader.offline_ms_max(subscription_id) or inf)
 
     async def _change_parked(
-        self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange, rest_ms: float
+        self, host: LocalReplica, topic: Topic, change: pb.MqttSessionChange, load_after_ms: float
     ) -> bool:
-        """Changes a session that has never had a record, and has it loaded after `rest_ms`.
+        """Changes a session that has never had a record, and has it loaded after `load_after_ms`.
         Returns False if it must be loaded now, as when a record or a request arrives meanwhile."""
         shared = cast(SharedStore, host.store)
         store = _instance(host, topic)
         stamp = store.parked_stamp()
-        due_at_ms = self._router.instances.due_at_ms(rest_ms)
-        if store.machine.next_offset or stamp is None or due_at_ms is None:
+        due_at_ms = self._router.instances.due_at_ms(load_after_ms)
+        has_had_records = store.machine.next_offset > 0
+        if has_had_records or stamp is None or due_at_ms is None:
             return False
         command = ChangeMqttSession(stamp, change.SerializeToString())
         addressed = InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
@@ -202,6 +204,7 @@ def _instance(host: LocalReplica, topic: Topic) -> InstanceStore:
 
 
 def _ignore(done: asyncio.Future[object]) -> None:
+    """Prevents asyncio's warning about the error of a future that nothing awaits."""
     if not done.cancelled():
         done.exception()
 

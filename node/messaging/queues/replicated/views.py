@@ -76,7 +76,7 @@ class QueueViews:
         self.count = self.router.offer("queue.count", self._count)
         self.claim = self.router.offer("queue.claim", self._claim)
         self.release = self.router.offer("queue.unclaim", self._release)
-        self.finish = self.router.offer("queue.finish", self._finish)
+        self.finish = self.router.offer("queue.finish", self._count_before_deletion)
         self.purge = self.router.offer("queue.purge", self._purge, changes=True)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
@@ -114,7 +114,10 @@ class QueueViews:
         return read_only_refusal(self.router.catalog, local.topic) is not None
 
     async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
-        if self._is_read_only(local) and not (request.is_poll or request.session_id):
+        """Counts a queue, or with a `session_id` only what concerns that consumer. A read-only
+        queue is counted from its stored state, but refuses consumers and polls."""
+        is_for_consumer = request.is_poll or request.session_id
+        if self._is_read_only(local) and not is_for_consumer:
             await local.group.read_index()
             catalog = self.router.catalog
             find = self.dispatchers.queue_leader
@@ -139,7 +142,9 @@ class QueueViews:
         leader.lifetime.release()
         return await self._count(local, request)
 
-    async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+    async def _count_before_deletion(
+        self, local: LocalReplica, request: CountQueueRequest
+    ) -> pb.QueueInfo:
         """Counts a queue that is about to be deleted. Delayed and held-back messages are ready,
         and so are dead letters that still wait."""
         leader = await self._leader(local, request.subscription_id)
@@ -232,9 +237,11 @@ async def _counts_of_session(leader: QueueLeader, session_id: str) -> pb.QueueIn
     """Returns whether a record is ready for the session, and how many are leased to it."""
     if (consumer := leader.consumers.get(session_id)) is None:  # It has yet to attach here.
         return pb.QueueInfo(ready_messages=leader.scheduler.ready_records)
+    # `ready_messages` is only 0 or 1 from here on.
     supply = leader.supply.current
     is_ready = supply.records > 0 or (supply.is_partial and leader.scheduler.ready_records > 0)
-    if leader.consumers.active_session_id not in ("", session_id):
+    is_other_consumer_active = leader.consumers.active_session_id not in ("", session_id)
+    if is_other_consumer_active:
         is_ready = False
     elif consumer.rotation.has_offer:
         is_ready = True
@@ -251,13 +258,14 @@ def _leased_to(leader: QueueLeader, consumer: AttachedConsumer) -> int:
 
 
 async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bool:
-    """Waits briefly for the scan of the consumer's selector to find a record or to see them all."""
+    """Waits briefly for the scan of the consumer's selector to find a record or to see them all.
+    Returns True if it cannot rule out a match."""
     targeting = leader.scheduler.targeting
-    leased = _leased_to(leader, consumer)
+    leased_before = _leased_to(leader, consumer)
     with suppress(TimeoutError), targeting.searching(consumer.selector, consumer.limits) as scan:
         async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
             while not (scan.has_match or leader.has_ended):
-                if targeting.is_exhausted(scan) or _leased_to(leader, consumer) > leased:
+                if targeting.is_exhausted(scan) or _leased_to(leader, consumer) > leased_before:
                     return consumer.rotation.has_offer
                 await leader.supply.next_update()
     return True

@@ -31,7 +31,8 @@ from node.partition.offset_bits import BLOCK_OFFSETS, first_bit
 from quorumq.v1.records_pb2 import Record
 
 _PARSE_US = 3
-_STALE_MAX = 1_000
+_LISTED_ENTRIES_PER_US = 16
+_STALE_MAX = 1_000  # A heap may have this many entries beyond twice the ready ones.
 
 
 @dataclass(slots=True, eq=False)
@@ -46,7 +47,8 @@ class _Consumer:
     is_awake: bool = False
     unsettled: int = 0
     groups: int = 0  # the number that are assigned to it
-    entries: list[tuple[int, ReadyEntry]] | None = None  # a heap; a run counts from that place on
+    # A heap of (place, entry). For a run, the place is that of its next message to examine.
+    entries: list[tuple[int, ReadyEntry]] | None = None
     runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
 
 
@@ -58,7 +60,8 @@ class _Group:
     owner: _Consumer
     unsettled: int = 0
     is_sticky: bool = True
-    was_refused: bool = False  # to another consumer
+    # Another consumer has skipped one of its messages, and must search again once it is unassigned.
+    was_refused: bool = False
 
 
 class TargetedConsumers:
@@ -147,6 +150,7 @@ class TargetedConsumers:
         return None
 
     def delivered(self, receiver: PushReceiver, message: HeldMessage, record: Record) -> None:
+        """Ends the consumer's turn, and assigns the message's group to it if that is new."""
         consumer = self._consumers[receiver]
         self._turns.remove(consumer)
         self._move_to_back(consumer)
@@ -158,6 +162,7 @@ class TargetedConsumers:
             group.unsettled += 1
             group.is_sticky = not closes_group(record)
             if len(self._groups) > GROUPS_MAX:
+                # The least recent group is unassigned as soon as its messages are settled.
                 oldest = next(iter(self._groups))
                 self._groups.move_to_end(oldest)
                 self._groups[oldest].is_sticky = False
@@ -194,13 +199,14 @@ class TargetedConsumers:
             return finder
         self._work.spend(len(self._turns))
         rivals = (
-            one
-            for one in self._turns
-            if one.is_awake
-            and (one.selector, one.receiver.priority) == (finder.selector, finder.receiver.priority)
-            and one.receiver.room() > 0
+            consumer
+            for consumer in self._turns
+            if consumer.is_awake
+            and (consumer.selector, consumer.receiver.priority)
+            == (finder.selector, finder.receiver.priority)
+            and consumer.receiver.room() > 0
         )
-        return min((finder, *rivals), key=lambda one: one.groups)
+        return min((finder, *rivals), key=lambda consumer: consumer.groups)
 
     def _move_to_back(self, consumer: _Consumer) -> None:
         self._turns.append(consumer)
@@ -239,7 +245,7 @@ class TargetedConsumers:
         if (entries := consumer.entries) is None:
             entries = consumer.entries = self._ready.entries()
             consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
-            self._work.spend(len(entries) // 16)
+            self._work.spend(len(entries) // _LISTED_ENTRIES_PER_US)
         self._equalities.trim(len(self._ready))
         block = None
         excluded = 0  # a bitmap of the block's places that the index rules out for the selector
@@ -253,11 +259,11 @@ class TargetedConsumers:
             if isinstance(entry, SpilledRun) and place < entry.place:
                 heapreplace(entries, (entry.place, entry))  # The run has lost its first messages.
             elif not entry.has(place) or (page is not None and page.is_lost):
-                heappop(entries)
+                heappop(entries)  # The message has left the queue, or cannot be read.
                 if isinstance(entry, SpilledRun):
                     consumer.runs.discard(entry)
             elif excluded and (skipped := first_bit(~excluded >> place % BLOCK_OFFSETS)):
-                # The next `skipped` places cannot match.
+                # `skipped` counts the consecutive excluded places from this one on.
                 if isinstance(entry, HeldMessage):
                     heappop(entries)
                 else:
