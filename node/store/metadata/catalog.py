@@ -51,6 +51,7 @@ _CREATIONS = t.CreateTopic, o.DeclareQueue
 class TopicCatalog(MirrorTables, Catalog):
     """Holds all tables of the broker, and maps each command to the function that applies it."""
 
+    # `defining` wraps the commands by which a client makes a mirrored row this cluster's own.
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -119,6 +120,7 @@ class TopicCatalog(MirrorTables, Catalog):
         return reply
 
     def put(self, row: object) -> None:
+        """Also keeps the list of the topics that inherit deny entries; see denied_sources.py."""
         if isinstance(row, Topic):
             list_inheriting(self, row, is_listed=True)
         super().put(row)
@@ -153,14 +155,15 @@ class TopicCatalog(MirrorTables, Catalog):
         self.take_number("next_subscription", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
         if self.counters.machine_version >= features.MIRRORS:
             self.forget_changes(RECOVERY_CHANGES)
-        if pool := self.shared_groups():  # Instances are known by their topics' numbers.
+        # A shared group stores partitions by topic number, so those must not be reused either.
+        if pool := self.shared_groups():
             first = self.take_number("next_topic", _FORGOTTEN_SUBSCRIPTIONS_MAX, of=TopicCounters)
             for slot in range(pool.partitions):
                 self.shared.add_forgotten(slot, range(first, self.numbers.next_topic))
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
         """Returns a group's topic name and partition; None for the controller or a deleted one."""
-        if group_id >= FIRST_INSTANCE_ID:
+        if group_id >= FIRST_INSTANCE_ID:  # It names a shared topic's partition, not a Raft group.
             topic = self.topic(topic_of_instance(group_id))
         else:
             group = self.group(group_id)

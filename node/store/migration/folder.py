@@ -1,4 +1,6 @@
-"""Migrates one data folder in steps that can be repeated after a crash.
+"""Migrates one data folder from the first storage format, which commit b8c6abc wrote.
+
+Each step can be repeated after a crash:
 
 1. A trial run migrates a temporary copy. If it fails, b8c6abc can still use the folder.
 2. The identity file is marked as migrating. From here on, no version starts on the folder.

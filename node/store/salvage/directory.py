@@ -3,7 +3,8 @@
 `build` copies the readable rows into a new database, and repairs its replicas. It returns
 *findings*, which describe the damage and the losses for the operator. A running node calls it
 through `prepare`, and `quorumq salvage` through `salvage_in_place` or `salvage_into`. The damaged
-data is kept.
+data is kept: it is *set aside* in a subdirectory, with the reason. It counts as *unreplaced* for as
+long as the node has no newer data.
 """
 
 from __future__ import annotations
@@ -180,14 +181,11 @@ def _in_place(path: Path, node_id: int, dry_run: bool, keyring: Keyring | None) 
     is a dry run, the result replaces its database."""
     aside = set_aside.unreplaced(path)
     shutil.rmtree(path / SALVAGED, ignore_errors=True)
-    has_reason = aside or (path / REASON).exists()
-    reason = set_aside.reason_of(aside or path, keyring) if has_reason else ""
-    reason = reason or _open_failure(path)
+    reason = _damage_reason(path, aside, keyring)
     salvage = build(aside or path, path / SALVAGED, node_id=node_id, keyring=keyring)
-    if not (reason or salvage.findings):
-        known = _readable_identity(path) or FolderIdentity(0, "")
-        if _node_of(known) != _node_of(salvage.identity):
-            reason = "identity.json is damaged or missing"
+    is_database_intact = not reason and not salvage.findings
+    if is_database_intact and not _has_identity(path, salvage.identity):
+        reason = "identity.json is damaged or missing"
     if reason and not salvage.findings:
         salvage = replace(salvage, findings=[reason])
     if dry_run or not salvage.findings:
@@ -197,6 +195,18 @@ def _in_place(path: Path, node_id: int, dry_run: bool, keyring: Keyring | None) 
         aside = aside or folder.move_aside(path, reason, data_key.load_key(path, keyring))
         _install(path, salvage, aside, keyring)
     return salvage
+
+
+def _damage_reason(path: Path, aside: Path | None, keyring: Keyring | None) -> str:
+    """Returns the damage that a node has recorded or would find when it starts, or ""."""
+    has_reason = aside or (path / REASON).exists()
+    recorded = set_aside.reason_of(aside or path, keyring) if has_reason else ""
+    return recorded or _open_failure(path)
+
+
+def _has_identity(path: Path, expected: FolderIdentity) -> bool:
+    stored = _readable_identity(path) or FolderIdentity(0, "")
+    return bool(_node_of(stored) == _node_of(expected))
 
 
 async def _build(
@@ -286,4 +296,6 @@ def _unused_identity(identity: FolderIdentity) -> FolderIdentity:
 
 
 def _workers_of(path: Path) -> list[Path]:
-    return sorted(one for one in (path / WORKERS_DIRECTORY).glob("*") if one.name.isdigit())
+    return sorted(
+        directory for directory in (path / WORKERS_DIRECTORY).glob("*") if directory.name.isdigit()
+    )

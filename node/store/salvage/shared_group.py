@@ -1,7 +1,8 @@
 """Makes the replica of a shared group usable, so that damage costs only the instances that it hit.
 
 An *instance* is the partition of a shared topic, and its *head* is the page with its saved state.
-replica/shared_store.py lists the other pages.
+replica/shared_store.py lists the other pages. An instance is *awake*, *parked* until its due time,
+or *sealed* against writes because its topic moves to a group of its own.
 
 A replica that is whole is left as it is. In any other, each instance is replayed by itself from its
 head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at a
@@ -15,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from heapq import merge
 from itertools import groupby
 
-from cluster.interfaces import Engine, EntryKind
+from cluster.interfaces import Engine, Entry, EntryKind
 from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
 from node.store.replica.instance import head_name, unswept_name
@@ -33,6 +34,13 @@ from node.store.salvage.replica import StoredReplica, discard_staged_entries
 from node.store.storage import keys
 from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceChanges, InstanceCommands, InstanceHead, SharedGroupState
+
+# The first byte of the name of each kind of page that is repaired here. Numbers and times are u64.
+_DUE_BY_NUMBER = b"w"  # topic number -> due time
+_DUE_BY_TIME = b"d"  # due time, topic number -> nothing
+_INSTANCE_BYTES = b"b"  # topic number -> size, namespace
+_NAMESPACE_BYTES = b"u"  # namespace -> the sum of its instances' sizes
+_INSTANCES_END = b"j"  # The pages of an instance begin with `i` and its topic's number.
 
 
 def is_shared_group(engine: Engine, group_id: int) -> bool:
@@ -88,43 +96,59 @@ class StoredSharedGroup:
         back to the first of these, so its count is aligned with that of the checkpoint.
         """
         stored = self.stored
-        saved = self._checkpoint_index
-        gaps = list[int]()
-        last = 0
+        checkpoint_index = self._checkpoint_index
+        gaps = list[int]()  # the last index of each run of missing entries
+        last_index = 0
         term = 0
         recoveries = 0
         saved_recoveries = 0
         first_index = stored.recorded_first_index or 1  # Earlier entries only hold batches.
         for entry in stored.entries(first_index):
-            if entry.index > last + 1:
+            if entry.index > last_index + 1:
                 gaps.append(entry.index - 1)
-                self.lost_entries += max(0, entry.index - 1 - max(last, saved))
-                is_next = stored.checkpoint and stored.checkpoint.index == entry.index - 1
-                term = stored.checkpoint.term if stored.checkpoint and is_next else entry.term
+                self.lost_entries += max(0, entry.index - 1 - max(last_index, checkpoint_index))
+                term = self._term_before(entry)
             if is_recovery(entry, term):
                 recoveries += 1
-            if entry.index <= saved:
+            if entry.index <= checkpoint_index:
                 saved_recoveries = recoveries
-            last = entry.index
+            last_index = entry.index
             term = entry.term
             command = decode_entry(entry)
             if isinstance(command, InstanceCommands):
                 for place, addressed in enumerate(command.commands):
-                    located = Logged(last, recoveries, place)
+                    located = Logged(last_index, recoveries, place)
                     self._logged.setdefault(addressed.number, []).append(located)
             elif command is not None:
-                self._note_changes(command, term, is_saved=last <= saved)
-            elif entry.kind is EntryKind.COMMAND and last > self._machine.applied_index:
-                self._machine.apply(last, term, codec.decode(entry.data))
-        self.lost_entries += max(0, stored.recorded_last_index - max(last, saved))
-        earlier = self._state.recoveries - saved_recoveries
-        self._state.recoveries = earlier + recoveries
+                self._note_changes(command, term, is_saved=last_index <= checkpoint_index)
+            elif entry.kind is EntryKind.COMMAND and last_index > self._machine.applied_index:
+                self._machine.apply(last_index, term, codec.decode(entry.data))
+        self.lost_entries += max(0, stored.recorded_last_index - max(last_index, checkpoint_index))
+        unlogged_recoveries = self._state.recoveries - saved_recoveries
+        self._state.recoveries = unlogged_recoveries + recoveries
+        self._shift_recoveries(unlogged_recoveries)
+        return GroupLog(
+            stored,
+            checkpoint_index,
+            max(1, last_index, checkpoint_index, first_index - 1),
+            gaps,
+            self.lacks_heads,
+        )
+
+    def _term_before(self, entry: Entry) -> int:
+        """Returns the term of the missing entry before `entry`, if the checkpoint has it. Otherwise
+        it assumes that the term is the same."""
+        checkpoint = self.stored.checkpoint
+        if checkpoint and checkpoint.index == entry.index - 1:
+            return checkpoint.term
+        return entry.term
+
+    def _shift_recoveries(self, count: int) -> None:
         for logged in self._logged.values():
             logged[:] = [
-                location._replace(recoveries=max(0, location.recoveries + earlier))
+                location._replace(recoveries=max(0, location.recoveries + count))
                 for location in logged
             ]
-        return GroupLog(stored, saved, max(1, last, saved, first_index - 1), gaps, self.lacks_heads)
 
     def _note_changes(self, changes: InstanceChanges, term: int, *, is_saved: bool) -> None:
         """Notes the deleted and sealed instances. One that was parked or woken since the checkpoint
@@ -138,7 +162,7 @@ class StoredSharedGroup:
     def _stored_numbers(self) -> Iterator[int]:
         """Yields the number of each instance that has any page."""
         number = 0
-        while (name := self._pages.first_name(head_name(number), b"j")) is not None:
+        while (name := self._pages.first_name(head_name(number), _INSTANCES_END)) is not None:
             number = int.from_bytes(name[1:9])
             yield number
             number += 1
@@ -165,6 +189,7 @@ class StoredSharedGroup:
         return {reference.entry_index: reference.term for _, reference in references}
 
     def is_whole(self) -> bool:
+        """Returns whether nothing is damaged. It repairs the index pages in order to find out."""
         self._mend_indexes()
         checkpoint = self.stored.checkpoint
         log = self.stored.log
@@ -244,7 +269,8 @@ class StoredSharedGroup:
         self.sealed.pop(number, None)
 
     def _set_due(self, number: int, due_at_ms: int) -> None:
-        name = b"w" + number.to_bytes(8)
+        """Replaces an instance's due time in both indexes. 0 removes it."""
+        name = _DUE_BY_NUMBER + number.to_bytes(8)
         if (old := self._pages.page(name)) is not None:
             self._pages.put(due_name(int.from_bytes(old), number), None)
         self._pages.ensure(name, due_at_ms.to_bytes(8) if due_at_ms else None)
@@ -256,23 +282,25 @@ class StoredSharedGroup:
         self._mend_namespace_sums()
 
     def _mend_due_times(self) -> None:
-        """Makes the due times by instance (`w`) and the instances by due time (`d`) agree."""
+        """Makes the two indexes of due times agree. In a conflict, _DUE_BY_NUMBER wins."""
         pages = self._pages
-        for number, time_ms in pages.starting_with(b"w"):
-            pages.ensure(b"d" + time_ms + number, b"")
-        for name, _ in pages.starting_with(b"d"):
+        for number, time_ms in pages.starting_with(_DUE_BY_NUMBER):
+            pages.ensure(_DUE_BY_TIME + time_ms + number, b"")
+        for name, _ in pages.starting_with(_DUE_BY_TIME):
             time_ms = name[:8]
             number = name[8:]
-            if (stored_ms := pages.page(b"w" + number)) is None:
-                pages.put(b"w" + number, time_ms)
+            if (stored_ms := pages.page(_DUE_BY_NUMBER + number)) is None:
+                pages.put(_DUE_BY_NUMBER + number, time_ms)
             elif stored_ms != time_ms:
-                pages.put(b"d" + name, None)
+                pages.put(_DUE_BY_TIME + name, None)
 
     def _mend_namespace_sums(self) -> None:
-        """Recomputes the size of each namespace (`u`) from those of the instances (`b`)."""
+        """Recomputes the size of each namespace from those of the instances."""
         pages = self._pages
         sums = Counter[bytes]()
-        for _, page in pages.starting_with(b"b"):
-            sums[page[8:]] += int.from_bytes(page[:8])
-        for namespace in {*sums, *dict(pages.starting_with(b"u"))}:
-            pages.ensure(b"u" + namespace, sums[namespace].to_bytes(8) if sums[namespace] else None)
+        for _, page in pages.starting_with(_INSTANCE_BYTES):
+            namespace = page[8:]
+            sums[namespace] += int.from_bytes(page[:8])
+        for namespace in {*sums, *dict(pages.starting_with(_NAMESPACE_BYTES))}:
+            size = sums[namespace]
+            pages.ensure(_NAMESPACE_BYTES + namespace, size.to_bytes(8) if size else None)

@@ -37,7 +37,7 @@ from node.store.storage.set_aside import may_reveal_filters
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-_COMMAND_INTERVAL_S = 60.0
+_COMMAND_INTERVAL_S = 60.0  # Keys that come from a command, and not a file, are read less often.
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +138,8 @@ class Encryption:
     def _use(self, keyring: Keyring) -> None:
         """Adopts a reloaded keyring, if it has the key in use or returns to a known key."""
         used = self.keyring.current
-        if used not in keyring.keys and keyring.current in self.keyring.keys:
+        is_rolled_back = used not in keyring.keys and keyring.current in self.keyring.keys
+        if is_rolled_back:
             logger.warning("key %s has left %s, so its rotation is undone", used.id, keyring.origin)
             keyring = replace(keyring, keys=(*keyring.keys, used))  # Set-aside data still needs it.
         if used not in keyring.keys:
@@ -166,7 +167,7 @@ class Encryption:
             keyring = self.keyring
             problems = list[str]()
             clear_text_paths = list[str]()
-            if exposure := self._source.exposure():
+            if exposure := self._source.exposure():  # a warning that others can read the keys
                 problems.append(exposure)
                 if exposure not in self._survey.problems:
                     logger.warning("%s", exposure)
@@ -176,15 +177,23 @@ class Encryption:
                 problems.append(f"cannot write the key files in {self._path}: {error.strerror}")
             key_ids = {wrapped.key_id for wrapped in wrapped_keys(self._path)}
             for other in _other_databases(self._path):
-                with contextlib.suppress(StartupError, OSError):  # Its key's id stays listed.
-                    if other != self._path / SALVAGED and (key := load_key(other, keyring)):
-                        key.save(other, keyring)
+                self._rewrap(other, keyring)
                 copies = wrapped_keys(other)
                 key_ids.update(wrapped.key_id for wrapped in copies)
                 is_unconverted = not copies or any(wrapped.has_clear_text for wrapped in copies)
+                # Older formats have MQTT filters in the engine's keys, which are not encrypted.
                 if is_unconverted or may_reveal_filters(other):
                     clear_text_paths.append(str(other.absolute()))
             self._survey = _Survey(sorted(key_ids), sorted(clear_text_paths), problems)
+
+    def _rewrap(self, database: Path, keyring: Keyring) -> None:
+        """Wraps another database's data key with the current key. If that fails, the status goes on
+        listing the id of its old key."""
+        if database == self._path / SALVAGED:
+            return  # A salvage may be writing it.
+        with contextlib.suppress(StartupError, OSError):
+            if key := load_key(database, keyring):
+                key.save(database, keyring)
 
 
 def _other_databases(folder: Path) -> Iterator[Path]:
@@ -193,4 +202,4 @@ def _other_databases(folder: Path) -> Iterator[Path]:
         for path, names, _ in os.walk(top):
             if ENGINE in names or PRESERVED_LOGS in names:
                 yield Path(path)
-            names[:] = set(names) - {ENGINE, PRESERVED_LOGS}
+            names[:] = set(names) - {ENGINE, PRESERVED_LOGS}  # so that the walk skips these

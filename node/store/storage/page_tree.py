@@ -49,7 +49,8 @@ class _Node:
     serial: int = 0
 
     def child_at(self, name: bytes) -> int:
-        return bisect_right(self.names, name, 1) - 1
+        """Returns the position of the child that covers the name. `names[0]` is not a bound."""
+        return bisect_right(self.names, name, lo=1) - 1
 
     def encode(self) -> bytes:
         items = self.names + self.values
@@ -97,7 +98,7 @@ class PageTree:
         self._cached = OrderedDict[bytes, _Node]()  # These nodes are never modified.
         self._opened: dict[bytes, _Node] = {}  # copies of the paths to the changed leaves
         self._changed: set[bytes] = set()  # the ids of the changed leaves
-        self._serial = 0
+        self._serial = 0  # the last serial number issued; new nodes also take their ids from it
 
     def get(self, name: bytes) -> bytes | None:
         if not keys.is_text_page(name):
@@ -130,6 +131,7 @@ class PageTree:
     def put(self, name: bytes, row: bytes | None) -> None:
         """Replaces a page of the tree at the next `write`. None deletes it."""
         if name[0] in keys.FILTER_PAGE_KINDS and isinstance(self._reader, SealedEngine):
+            # Older releases would not find an MQTT filter here, so this raises the data format.
             self._reader.before_hiding_filter()
         node_id = _ROOT
         node = self._open(node_id)
@@ -138,6 +140,7 @@ class PageTree:
             node = self._open(node_id)
         at = bisect_left(node.names, name)
         exists = node.names[at : at + 1] == [name]
+        # One slice assignment inserts, replaces or deletes, as each side has 0 or 1 items.
         replaced = slice(at, at + 1 if exists else at)
         rows = [] if row is None else [row]
         if node.values[replaced] != rows:
@@ -151,7 +154,7 @@ class PageTree:
             root = self._opened[_ROOT]
             self._serial = root.serial + 1
             self._write_children(batch, root)
-            while len(parts := root.split()) > 1:
+            while len(parts := root.split()) > 1:  # The tree grows by one level.
                 ids = [self._store(batch, self._new_id(), part) for part in parts]
                 root = _Node(False, [part.names[0] for part in parts], ids)
             self._root = root if root.names else _Node(True, [], [])
@@ -173,7 +176,8 @@ class PageTree:
                 for key, row in rows:
                     self.put(key[_PAGE_PREFIX_BYTES:], row)
                 self.write(engine.open_batch())
-                begin = rows[-1][0] + b"\0"
+                last_key, _ = rows[-1]
+                begin = last_key + b"\0"
             if begin != first:
                 engine.open_batch().delete_range(first, end)  # Single deletions would hold names.
 
@@ -192,13 +196,22 @@ class PageTree:
                 return True
         except ValueError:
             pass
-        old_root = engine.get(begin + _ROOT)
+        self._rebuild(engine, stored, last_serial)
+        return False
+
+    def _rebuild(
+        self, engine: Engine, stored: list[tuple[int, bool, bytes]], last_serial: int
+    ) -> None:
+        """Inserts the pages of all leaves into a new tree, and deletes the old nodes. `stored` has
+        the serial, `is_leaf` and the key of each, oldest first."""
+        root_key = self._node_prefix + _ROOT
+        old_root = engine.get(root_key)  # The new root is about to overwrite it.
         self._root = _Node(True, [], [])
         self._serial = last_serial
         self._cached.clear()
         self._store(engine.open_batch(), _ROOT, self._root)
         for _, is_leaf, key in stored:  # A page that is in two leaves is taken from the later one.
-            is_root = key == begin + _ROOT
+            is_root = key == root_key
             if is_leaf:
                 leaf = _Node.decode((old_root if is_root else engine.get(key)) or b"")
                 for name, row in zip(leaf.names, leaf.values, strict=True):
@@ -206,7 +219,6 @@ class PageTree:
                 self.write(engine.open_batch())
             if not is_root:
                 engine.open_batch().delete(key)
-        return False
 
     def _count(self, node_id: bytes, begin: bytes, end: bytes, last_serial: int) -> int:
         """Counts a node and its descendants. Raises ValueError if they do not fit together."""
@@ -302,6 +314,7 @@ def hide_names(engine: Engine) -> None:
     LostDurableData if a page is corrupt, or StorageError.
     """
     begin = b""
+    # A key begins with its group's id, u64. Seek from group to group, and to the pages of each.
     end = keys.COMMIT_NUMBER[:8]
     try:
         while key := next((key for key, _ in engine.scan(begin, end)), None):

@@ -5,7 +5,10 @@ policies and exchanges, definitions.py decides whether the source's version wins
 
 A row arrives with the ids of the source. It is stored under local ids, mostly through the command
 that a client would use, and a COPIED page maps its key to the copy. A row that cannot be stored
-leaves a PROBLEM page, and does not stop the others.
+leaves a PROBLEM page, and does not stop the others. *Pages* are the mirror's on-disk records, which
+putting None deletes. A key that arrives without a row means that the source has deleted it.
+
+`confines_copies` tests the machine version, so that older commands replay as they first ran.
 """
 
 from __future__ import annotations
@@ -108,23 +111,19 @@ class _RowCopier:
         except _NoParent:
             pass
         except NotCopied as error:
-            tag, *_ = keys.parts_of(incoming.key)
-            subject = f"{tag} {getattr(row, 'name', '')}".strip()
-            if str(error) == DIFFERS and not isinstance(row, StoredExchange):
-                subject = " ".join(keys.label_of(incoming.key, row))
-            problem = RowProblem(subject, str(error), error.topic_id)
-            tables.put_problem(self._mirror, incoming.key, problem)
+            tables.put_problem(self._mirror, incoming.key, _problem(incoming.key, row, error))
             return
         tables.put_mirror_page(self._mirror, PROBLEM, name, None)
 
     def _put_definition(self, source: object, incoming: MirroredRow) -> None:
+        """Copies a row without a topic, unless an equivalent local one can stand in for it."""
         tables = self._tables
         mirror = tables.mirrors[self._mirror]
         local = keys.find(tables, keys.parts_of(incoming.key))
         origin = definitions.origin_of(tables, mirror, local)
         if self._configures_own_group(source):
             raise _NoParent
-        if local is None or self._is_followed(local, source):
+        if local is None or self._may_overwrite(local, source):
             self._put(source, incoming)
         elif definitions.conflicts(local, source):
             raise NotCopied(DIFFERS)
@@ -132,7 +131,7 @@ class _RowCopier:
             self._put_producer(replace(source, owner=local.owner))
         tables.set_origin(self._mirror, source, origin)
 
-    def _is_followed(self, local: object, source: object) -> bool:
+    def _may_overwrite(self, local: object, source: object) -> bool:
         """Returns whether the source's definition may overwrite the local one."""
         mirror = self._tables.mirrors[self._mirror]
         # The drivers of other brokers merge their rows with the local ones themselves.
@@ -149,7 +148,7 @@ class _RowCopier:
         if not isinstance(source, StoredObject) or source.kind != GROUP_CONFIG_KIND:
             return False
         group = self._tables.objects.get((GROUP_KIND, source.name))
-        return group is not None and not self._is_followed(group, source)
+        return group is not None and not self._may_overwrite(group, source)
 
     def _put(self, row: object, incoming: MirroredRow) -> int:
         """Returns the local number by which the row is found later, or 0 if its key suffices."""
@@ -188,7 +187,7 @@ class _RowCopier:
         tables = self._tables
         row = tables.subscription_by_name(topic.number, source.name)
         if row is not None and row.source_id != source.subscription_id:
-            kinds.SUBSCRIPTION.remove(tables, row)
+            kinds.SUBSCRIPTION.remove(tables, row)  # The source has reused the name.
             row = None
         if row is None:
             if not topic.is_shared:
@@ -226,7 +225,7 @@ class _RowCopier:
                 old = None
             elif old.value == source.value:
                 return
-        request_id = old.request_id + 1 if old else 1
+        request_id = old.request_id + 1 if old else 1  # An equal id would count as a repeat.
         put = PutObject.over(old, source.kind, source.name, source.value, request_id)
         require(
             put_object(tables, replace(put, topic_id=topic_id, subscription_id=subscription_id))
@@ -316,14 +315,14 @@ class _RowCopier:
         elif tag == keys.SUBSCRIPTION:
             if (subscription := tables.copied_subscription(mirror, source_id)) is not None:
                 kinds.SUBSCRIPTION.remove(tables, subscription)
-        elif (row := keys.find(tables, parts)) is not None and self._is_same(row, parts):
+        elif (row := keys.find(tables, parts)) is not None and self._is_copy_of(row, parts):
             is_checked = kinds.is_definition(row) and confines_copies(tables)
             if is_checked and not definitions.may_change(tables, tables.mirrors[mirror], row):
                 tables.set_origin(mirror, row, None)
             else:
                 kinds.kind_of(row).remove(tables, row)
 
-    def _is_same(self, row: object, parts: list[str]) -> bool:
+    def _is_copy_of(self, row: object, parts: list[str]) -> bool:
         """Returns whether a local row is still the copy of the deleted one."""
         if isinstance(row, StoredBinding) and row.subscription_id:
             bound = self._tables.subscription_by_id(row.subscription_id)
@@ -331,7 +330,17 @@ class _RowCopier:
         return not isinstance(row, StoredObject) or not self._is_foreign(row)
 
 
+def _problem(key: str, row: object, error: NotCopied) -> RowProblem:
+    """Describes for the mirror's status which row was not copied, and why."""
+    tag, *_ = keys.parts_of(key)
+    subject = f"{tag} {getattr(row, 'name', '')}".strip()
+    if str(error) == DIFFERS and not isinstance(row, StoredExchange):
+        subject = " ".join(keys.label_of(key, row))
+    return RowProblem(subject, str(error), error.topic_id)
+
+
 def _lacks_subscriptions(tables: MirrorTables, topic: Topic, source: Subscription) -> bool:
     """Returns whether the cluster-wide limit leaves no room for this subscription."""
-    _, (_, limit, count) = subscription_limits(tables, topic.number, source.kind)
+    _per_topic, per_cluster = subscription_limits(tables, topic.number, source.kind)
+    _name, limit, count = per_cluster
     return count >= limit

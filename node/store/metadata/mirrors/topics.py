@@ -2,6 +2,14 @@
 
 A *copy* is the local, read-only topic for a topic of the source. When the source deletes or
 replaces that, the copy is *set aside*: renamed, and deleted only at its `kept_until_ms`.
+
+A mirror finds its topics through *pages*, on-disk records that putting None deletes:
+
+    COPIED      the number of each copy, by the id of the source's topic
+    SLOT        its shared copies, by *slot*: the position of their shared group
+    SET_ASIDE   its set-aside topics, by the time of their deletion
+
+A topic's `slot_map` is unrelated to those slots. It assigns the hashes of keys to partitions.
 """
 
 from __future__ import annotations
@@ -99,12 +107,19 @@ class TopicCopier:
         """Deletes the oldest dedicated copies that are set aside, for as long as `is_full()`."""
         while is_full():
             if not self._expendable:
-                topics = self._tables.topics_in(SET_ASIDE_NAMESPACE)
-                kept = [t for t in topics if t.kept_until_ms and t.mirror == self._command.mirror]
-                self._expendable = sorted(kept, key=lambda one: (-one.kept_until_ms, one.number))
+                self._expendable = self._set_aside_copies()
             if not self._expendable:
                 return
             delete_copy(self._tables, self._expendable.pop(), "a mirror needed its room")
+
+    def _set_aside_copies(self) -> list[Topic]:
+        """Returns this mirror's dedicated set-aside topics, ending with the first to expire."""
+        copies = [
+            topic
+            for topic in self._tables.topics_in(SET_ASIDE_NAMESPACE)
+            if topic.kept_until_ms and topic.mirror == self._command.mirror
+        ]
+        return sorted(copies, key=lambda topic: (-topic.kept_until_ms, topic.number))
 
     def _lacks_groups(self, count: int) -> bool:
         tables = self._tables
@@ -123,7 +138,7 @@ class TopicCopier:
         if holder.mirror != self._command.mirror:
             raise NotCopied("this cluster has another topic of that name", holder.topic_id)
         # The source has renamed or deleted it, which one of the next rows will say.
-        _rename(tables, holder)
+        _rename_aside(tables, holder)
 
     def _create(self, source: Topic) -> Topic:
         tables = self._tables
@@ -139,7 +154,9 @@ class TopicCopier:
             partitions=source.partitions,
             replication_factor=factor,
             settings=source.settings,
-            assignment=command.shared_assignment if is_shared else self._take(source.partitions),
+            assignment=command.shared_assignment
+            if is_shared
+            else self._take_nodes(source.partitions),
             is_shared=is_shared,
             group_settings=command.group_settings,
         )
@@ -157,7 +174,7 @@ class TopicCopier:
             created_at_ms=source.created_at_ms,
         )
         tables.put(topic)
-        _list(tables, topic, is_listed=True)
+        _set_listed(tables, topic, is_listed=True)
         # Record the copy at once, because a later step of `put` may fail.
         number = topic.number.to_bytes(8)
         tables.put_mirror_page(topic.mirror, COPIED, _page_name(topic), number)
@@ -188,7 +205,7 @@ class TopicCopier:
         if count <= 0:
             return ()
         factor = self._command.replication_factor
-        nodes = self._take(count)
+        nodes = self._take_nodes(count)
         tables = self._tables
         self.make_room(lambda: self._lacks_groups(count))
         require(
@@ -202,7 +219,7 @@ class TopicCopier:
             first_partition=topic.partitions,
         )
 
-    def _take(self, partitions: int) -> tuple[int, ...]:
+    def _take_nodes(self, partitions: int) -> tuple[int, ...]:
         """Removes and returns the nodes for this many partitions from the assignment."""
         count = partitions * self._command.replication_factor
         taken = self._nodes[:count]
@@ -222,7 +239,7 @@ def _check(source: Topic) -> None:
         raise NotCopied(f"partitions is not within 1 to {partitions_max}")
     if len(source.settings) > SETTINGS_BYTES_MAX:
         raise NotCopied(f"the settings have more than {SETTINGS_BYTES_MAX} bytes")
-    slots, rest = divmod(len(source.slot_map), 2)
+    slots, rest = divmod(len(source.slot_map), 2)  # Each slot is a partition number, as a u16.
     if rest or max(struct.unpack(f"<{slots}H", source.slot_map), default=0) >= source.partitions:
         raise NotCopied("its slot map does not match its partitions")
 
@@ -232,7 +249,7 @@ def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
     detail = "a mirror has set it aside, because the source has deleted or replaced it"
     tables.record_deletion(stored_topic_event("SetAside", topic, detail))
     if topic.mirror:
-        _list(tables, topic, is_listed=False)
+        _set_listed(tables, topic, is_listed=False)
         tables.put_mirror_page(topic.mirror, COPIED, _page_name(topic), None)
         topic = expire(tables, topic, topic.mirror, keep_ms)
     for stored in tables.objects_of_topic(topic.topic_id):
@@ -242,7 +259,7 @@ def set_aside(tables: MirrorTables, topic: Topic, keep_ms: int) -> None:
             tables.drop(binding)
     if confines_copies(tables):
         _cancel_redrives(tables, topic)
-    _rename(tables, topic)
+    _rename_aside(tables, topic)
 
 
 def _cancel_redrives(tables: MirrorTables, topic: Topic) -> None:
@@ -265,13 +282,13 @@ def expire(tables: MirrorTables, topic: Topic, mirror: int, keep_ms: int) -> Top
     """Makes a topic read-only, and lets a mirror delete it later."""
     topic = replace(topic, mirror=mirror, kept_until_ms=tables.counters.wall_ms + keep_ms)
     tables.put(topic)
-    _list(tables, topic, is_listed=True)
+    _set_listed(tables, topic, is_listed=True)
     return topic
 
 
 def release(tables: MirrorTables, topic: Topic) -> None:
     """Makes a copy an ordinary topic. It keeps the source's ids, which older dead letters name."""
-    _list(tables, topic, is_listed=False)
+    _set_listed(tables, topic, is_listed=False)
     # As after a restore, a subscription that has not opened an added partition reads all of it.
     number = tables.numbers.next_subscription
     growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
@@ -284,7 +301,7 @@ def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
 
     An operator can delete a copy whose replicas are lost. It must then be copied again.
     """
-    _list(tables, topic, is_listed=False)
+    _set_listed(tables, topic, is_listed=False)
     phase = tables.mirrors[topic.mirror].phase
     if not topic.kept_until_ms and phase in FOLLOWING_PHASES:
         key = keys.key(keys.TOPIC, topic.source_id)
@@ -293,7 +310,7 @@ def unlist_deleted(tables: MirrorTables, topic: Topic) -> None:
         tables.put_problem(topic.mirror, key, RowProblem(f"topic {topic.name}", text))
 
 
-def _rename(tables: MirrorTables, topic: Topic) -> None:
+def _rename_aside(tables: MirrorTables, topic: Topic) -> None:
     """Moves a topic into the set-aside namespace, under a name that is free."""
     name = topic.name
     if not name.startswith(f"{SET_ASIDE_NAMESPACE}/"):
@@ -307,19 +324,19 @@ def _rename(tables: MirrorTables, topic: Topic) -> None:
     tables.edits += 1
 
 
-def _list(tables: MirrorTables, topic: Topic, *, is_listed: bool) -> None:
+def _set_listed(tables: MirrorTables, topic: Topic, *, is_listed: bool) -> None:
     """Adds a topic to its mirror's counts and pages, or removes it."""
-    row = tables.mirrors[topic.mirror]
+    mirror = tables.mirrors[topic.mirror]
     step = 1 if is_listed else -1
     value = b"" if is_listed else None
     if topic.kept_until_ms:
         name = topic.kept_until_ms.to_bytes(8) + topic.number.to_bytes(8)
-        tables.put_mirror_page(row.number, SET_ASIDE, name, value)
-        tables.update_mirror(row.number, set_aside_topics=row.set_aside_topics + step)
+        tables.put_mirror_page(mirror.number, SET_ASIDE, name, value)
+        tables.update_mirror(mirror.number, set_aside_topics=mirror.set_aside_topics + step)
         return
     if topic.is_shared:
-        tables.put_mirror_page(row.number, SLOT, _slot_name(topic), value)
-    tables.update_mirror(row.number, topics=row.topics + step)
+        tables.put_mirror_page(mirror.number, SLOT, _slot_name(topic), value)
+    tables.update_mirror(mirror.number, topics=mirror.topics + step)
 
 
 def _slot_name(topic: Topic) -> bytes:

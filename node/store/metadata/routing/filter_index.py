@@ -11,6 +11,9 @@ A *space* is a namespace and a `FilterKind`. A *path* is the beginning of a filt
 before each level. Only the paths that precede a wildcard or end a filter have a page, so a name is
 matched with one lookup per level, and as many again behind each `+` that it reaches.
 
+For example, the filter `a/+/b/#` counts as _ALL at the empty path, as _PLUS at `/a`, and as _HASH
+at `/a/+/b`.
+
 The same pages index the sessions of each owner, in a space without a namespace.
 """
 
@@ -115,7 +118,7 @@ class FilterIndex:
         if not self._counts(root)[_ALL]:
             return
         levels = name.encode().split(b"/")
-        start = len(root) + 1
+        start = len(root) + 1  # where the filter begins within a page's name
         lookups = 0
         branches = [(root, 0)]  # the paths to explore, each with the number of levels it covers
         while branches:
@@ -148,7 +151,8 @@ class FilterIndex:
                 yield Subscriber(topic_id, key, *_OPTIONS.unpack_from(value))
             if len(pages) < _SUBSCRIBERS_PER_SCAN:
                 return
-            begin = pages[-1][0] + b"\0"
+            last_name, _ = pages[-1]
+            begin = last_name + b"\0"
 
     def replace(self, old: StoredObject | None, new: StoredObject | None) -> list[str]:
         """Updates the index after a change of a queue's object, idempotently. Returns the keys of
@@ -156,7 +160,7 @@ class FilterIndex:
         removed, added = _changed_filters(old, new)
         before = _entries(old, removed) | _owner_entries(old)
         after = _entries(new, added) | _owner_entries(new)
-        changes = {**dict.fromkeys(before), **after}
+        changes = {**dict.fromkeys(before), **after}  # None deletes an entry that is only `before`
         shares = []
         for entry, value in changes.items():
             if value == before.get(entry):
@@ -229,7 +233,7 @@ def portions(filters: Iterable[str]) -> Iterator[slice]:
     end = 0
     pages = 0
     for end, topic_filter in enumerate(filters, start=1):
-        pages += 2 + count_wildcards(topic_filter)
+        pages += 2 + count_wildcards(topic_filter)  # its `g` page, and the `f` pages on its path
         if pages >= _PAGES_PER_COMMAND:
             yield slice(first, end)
             first = end
@@ -242,7 +246,7 @@ def without_a_portion(attribute: bytes) -> bytes:
     """Returns the attribute without its first portion of filters, or unchanged if it has only
     one."""
     stored = decode_filters(attribute)
-    first = next(portions(one.filter for one in stored.filters), None)
+    first = next(portions(subscription.filter for subscription in stored.filters), None)
     if first is None or first.stop == len(stored.filters):
         return attribute
     del stored.filters[first]
@@ -271,7 +275,7 @@ def _changed_filters(
         return before, after
     former = encoded_filters(before)
     present = encoded_filters(after)
-    if present[: len(former)] == former:
+    if present[: len(former)] == former:  # Filters were only appended.
         return StoredFilters(), StoredFilters(filters=after.filters[len(former) :])
     return _difference(former, present), _difference(present, former)
 
@@ -295,7 +299,7 @@ def _entries(row: StoredObject | None, stored: StoredFilters) -> dict[_Entry, by
     for subscription in stored.filters:
         kind = FilterKind.MEMBER if subscription.share_queue else own_kind
         text = subscription.share_queue or subscription.filter
-        if "\0" not in text:
+        if "\0" not in text:  # A NUL ends the filter in a page's name.
             options = (
                 min(subscription.qos, 2),
                 subscription.no_local,

@@ -1,4 +1,8 @@
-"""Applies the catalog commands for users, tokens, ACL entries and quotas, deterministically."""
+"""Applies the catalog commands for users, tokens, ACL entries and quotas, deterministically.
+
+A password is stored as SCRAM *verifiers*. A user from another broker has an `imported_hash`
+instead, until an *upgrade* replaces that by verifiers of the same password.
+"""
 
 from __future__ import annotations
 
@@ -54,8 +58,9 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
     user = tables.users.get(command.name)
     if user is None:
         return _no_user(command.name)
-    if command.is_upgrade and not (user.imported_hash and user.import_id == command.import_id):
-        return Done()
+    has_same_import = user.imported_hash and user.import_id == command.import_id
+    if command.is_upgrade and not has_same_import:
+        return Done()  # The password was changed or upgraded meanwhile.
     if command.sets_password:
         user = replace(
             user,
@@ -67,6 +72,7 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
     if command.sets_disabled:
         user = replace(user, is_disabled=command.is_disabled)
     if command.notes:
+        # A note replaces the one with its key, and deletes it if it has no values.
         notes = {note.key: note for note in (*user.notes, *command.notes)}
         user = replace(user, notes=tuple(note for note in notes.values() if note.values))
     _replace_user(tables, user)
@@ -74,6 +80,7 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
 
 
 def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogReply:
+    """Sets or clears each SCRAM verifier separately, and creates the user if necessary."""
     name = command.name
     request_id = command.request_id
     if name not in tables.users:
@@ -182,7 +189,8 @@ def change_quota(tables: SecurityTables, command: s.ChangeQuota) -> CatalogReply
         old or StoredQuota(principal=principal, namespace=namespace),
         **{name: getattr(command.quota, name) for name in command.limits},
     )
-    if not any(getattr(quota, name) for name in (*PRINCIPAL_LIMITS, *NAMESPACE_LIMITS)):
+    has_limits = any(getattr(quota, name) for name in (*PRINCIPAL_LIMITS, *NAMESPACE_LIMITS))
+    if not has_limits:
         if old is not None:
             tables.drop(old)
     elif old is not None:
