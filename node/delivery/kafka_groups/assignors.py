@@ -3,6 +3,8 @@
 An assignor is a generator (`Steps`). It yields the estimated microseconds of its work, so that the
 caller can let other tasks run, and returns the assignments. Within an assignor, a member is an
 index into the sorted list of members, and its load is its number of partitions.
+
+The numbers passed to `meter.spend` only decide when to pause. They never affect an assignment.
 """
 
 from __future__ import annotations
@@ -76,27 +78,35 @@ def assign_range(
 ) -> Steps[dict[str, Assignment]]:
     """Divides each topic into consecutive ranges. Topics with the same subscribers and as many
     partitions are divided alike, so that a member can join their records by key."""
-    members = sorted(subscribers, key=lambda one: one.order)
+    members = sorted(subscribers, key=lambda member: member.order)
     meter = _Meter()
     result: list[dict[TopicRef, frozenset[int]]] = [{} for _ in members]
-    for pool in (yield from _pools(members, topics, meter)):
+    pools = yield from _pools(members, topics, meter)
+    for pool in pools:
         for ref, count in pool.topics:
-            share, extra = divmod(count, len(pool.members))
+            per_member, remainder = divmod(count, len(pool.members))
             start = 0
             for rank, index in enumerate(pool.members[:count]):
-                end = start + (share + 1 if rank < extra else share)
+                end = start + (per_member + 1 if rank < remainder else per_member)
                 result[index][ref] = frozenset(range(start, end))
                 start = end
             yield from meter.spend(2 + count)
-    return {member.member_id: given for member, given in zip(members, result, strict=True)}
+    return {
+        member.member_id: assignment for member, assignment in zip(members, result, strict=True)
+    }
 
 
 def assign_uniform(
     subscribers: Sequence[Subscriber], topics: Mapping[str, TopicShape]
 ) -> Steps[dict[str, Assignment]]:
     """Evens out the members' numbers of partitions. If all have the same topics, the numbers
-    differ by one at most, and no such assignment moves fewer partitions."""
-    members = sorted(subscribers, key=lambda one: one.order)
+    differ by one at most, and no such assignment moves fewer partitions.
+
+    Members first keep their previous partitions. The unowned ones then go to the members with the
+    lowest load, and finally partitions move between members. All three steps update `loads` and
+    the pools' `owned` in place.
+    """
+    members = sorted(subscribers, key=lambda member: member.order)
     meter = _Meter()
     pools = yield from _pools(members, topics, meter)
     loads = [0] * len(members)
@@ -104,7 +114,7 @@ def assign_uniform(
     # Topics with few subscribers come first, because the others can make up for them.
     pools.sort(key=lambda pool: len(pool.members))
     for pool in pools:
-        yield from _give_free(pool, taken, loads, meter)
+        yield from _assign_unowned(pool, taken, loads, meter)
     for _ in range(_BALANCING_PASSES_MAX):
         moves = 0
         for pool in pools:
@@ -138,6 +148,7 @@ DEFAULT_ASSIGNOR = "uniform"
 def _pools(
     members: Sequence[Subscriber], topics: Mapping[str, TopicShape], meter: _Meter
 ) -> Steps[list[_Pool]]:
+    """Groups the topics by their subscribers, and leaves out those that have none."""
     readers: dict[str, list[int]] = {name: [] for name in sorted(topics)}
     for index, member in enumerate(members):
         for name in member.topics:
@@ -173,11 +184,11 @@ def _keep_previous(
     return taken
 
 
-def _give_free(
+def _assign_unowned(
     pool: _Pool, taken: Mapping[TopicRef, set[int]], loads: list[int], meter: _Meter
 ) -> Steps[None]:
     """Gives each partition without an owner to the member with the lowest load."""
-    lightest = sorted((loads[index], index) for index in pool.members)
+    lightest = _load_heap(pool, loads)
     yield from meter.spend(1 + len(lightest) // 2)
     for ref, count in pool.topics:
         free = [number for number in range(count) if number not in taken[ref]]
@@ -189,22 +200,29 @@ def _give_free(
         yield from meter.spend(2 + count // 10 + len(free))
 
 
+def _load_heap(pool: _Pool, loads: Sequence[int]) -> list[tuple[int, int]]:
+    """Returns a heap of (load, member) with the lowest load first. A sorted list is a heap."""
+    return sorted((loads[index], index) for index in pool.members)
+
+
 def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
     """Moves partitions from the busiest members to the idlest, and returns how many."""
-    lightest = sorted((loads[index], index) for index in pool.members)
+    lightest = _load_heap(pool, loads)
+    # The loads are negated, so that this heap has the highest one first.
     heaviest = sorted((-loads[index], index) for index, owned in pool.owned.items() if owned)
     yield from meter.spend(1 + len(lightest))
     moves = 0
-    givers = set[int]()
-    # A member that has given never has to take in the same pass, so stale entries do no harm.
+    sorted_givers = set[int]()
+    # A move updates each member in only one of the heaps. Its stale entry in the other does no
+    # harm, because a member that has given never has to take in the same pass.
     while heaviest:
         _, giver = heaviest[0]
         _, taker = lightest[0]
         if loads[giver] - loads[taker] <= 1:
             break
         owned = pool.owned[giver]
-        if giver not in givers:
-            givers.add(giver)
+        if giver not in sorted_givers:
+            sorted_givers.add(giver)
             owned.sort()  # It then gives up some of each topic, and not one topic as a whole.
             yield from meter.spend(len(owned) // 2)
         pool.owned.setdefault(taker, []).append(owned.pop())

@@ -1,8 +1,12 @@
 """Lets a group change its protocol while it has members, as in a rolling restart.
 
-The first member of KIP-848 turns a classic group into a consumer group, and the departure of the
-last one turns it back. In between, the coordinator assigns partitions to the classic members too.
-Each of them runs a rebalance of its own for every step toward its target.
+A *classic* member uses JoinGroup and SyncGroup, and one such member computes the assignment. In a
+*consumer group* (KIP-848), the coordinator computes each member's *target* partitions instead.
+
+The first member of KIP-848 *upgrades* a classic group to a consumer group, and the departure of the
+last one *downgrades* it. In between, the coordinator assigns partitions to the classic members too.
+Each of them runs a rebalance of its own for every step toward its target. Both conversions are
+generators (`Steps`) that yield their cost, so that the caller can let other tasks run.
 """
 
 from __future__ import annotations
@@ -37,7 +41,8 @@ class ClassicMembers:
     """Serves JoinGroup, SyncGroup and Heartbeat for the classic members of a consumer group.
 
     It has the same methods as GroupMachine, so `GroupMembership` can call either. A member's epoch
-    serves as its generation.
+    serves as its generation, and REBALANCE_IN_PROGRESS makes it join again. `new_id` is the id for
+    a member that has none, and `room` is the memory in bytes that the group may add.
     """
 
     def __init__(self, group: ConsumerGroupMachine) -> None:
@@ -46,8 +51,10 @@ class ClassicMembers:
     def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> EpochMember | None:
         """Checks a join, and returns the member that it continues or replaces."""
         group = self._group
-        is_shared = (group.supporters[name] == group.classic_members for name in request.protocols)
-        if request.protocol_type != CONSUMER_PROTOCOL_TYPE or not any(is_shared):
+        has_common_protocol = any(
+            group.supporters[name] == group.classic_members for name in request.protocols
+        )
+        if request.protocol_type != CONSUMER_PROTOCOL_TYPE or not has_common_protocol:
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
         if not request.member_id:
             existing = group.static_member(request.instance_id)
@@ -58,7 +65,8 @@ class ClassicMembers:
             existing = None
         if existing is None:
             group.check_vacancy()
-            if request.requires_member_id and not request.member_id and request.instance_id is None:
+            is_anonymous = not request.member_id and request.instance_id is None
+            if request.requires_member_id and is_anonymous:
                 raise GroupRefused(GroupError.MEMBER_ID_REQUIRED, member_id=new_id)
         return existing
 
@@ -76,7 +84,7 @@ class ClassicMembers:
         member.deadline_ms = None
 
         def answer(error: GroupError | None) -> None:
-            if member.member_id != member_id:
+            if member.member_id != member_id:  # A later join with its instance id has replaced it.
                 error = GroupError.FENCED_INSTANCE_ID
             if error is not None:
                 return reply(GroupRefused(error))
@@ -87,7 +95,7 @@ class ClassicMembers:
                 generation=member.epoch,
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
                 protocol=next(iter(request.protocols)),
-                leader_id="",
+                leader_id="",  # No member is asked to compute the assignment.
             )
             reply(joined)
 
@@ -97,16 +105,21 @@ class ClassicMembers:
 
     def sync(self, request: GroupSync, reply: SyncReply, now_ms: int, room: int) -> None:
         member = self._current_member(request.claim, now_ms)
-        protocol = next(iter(member.profile.protocols))
-        is_known = request.protocol is None or request.protocol in member.profile.protocols
-        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or not is_known:
+        preferred_protocol = next(iter(member.profile.protocols))
+        supports_protocol = request.protocol is None or request.protocol in member.profile.protocols
+        if request.protocol_type not in (None, CONSUMER_PROTOCOL_TYPE) or not supports_protocol:
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
         member.deadline_ms = None
+        # A member that is behind must join again, unless it first has to learn what to give up.
         if member.epoch < self._group.generation and not member.is_revoking:
             self._start_rebalance_timeout(member, now_ms)
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
         partitions = {ref.name: numbers for ref, numbers in member.assigned.items()}
-        reply(GroupSynced(CONSUMER_PROTOCOL_TYPE, request.protocol or protocol, b"", partitions))
+        reply(
+            GroupSynced(
+                CONSUMER_PROTOCOL_TYPE, request.protocol or preferred_protocol, b"", partitions
+            )
+        )
 
     def heartbeat(self, claim: MemberClaim, now_ms: int) -> None:
         group = self._group
@@ -159,11 +172,14 @@ def upgrade_steps(
         group.adopt(_upgraded(old, classic.generation, shapes), now_ms)
 
     members = list(classic.members.values())
-    steps = weighed(adopt, members, lambda one: _UPGRADE_FACTOR * one.coding_us())
-    if not (yield from _while_same(steps, lambda: (classic.edits, classic.generation))):
+    steps = weighed(adopt, members, lambda member: _UPGRADE_FACTOR * member.coding_us())
+    is_complete = yield from _run_while_unchanged(
+        steps, lambda: (classic.edits, classic.generation)
+    )
+    if not is_complete:
         return None
     classic.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
-    for old in members:
+    for old in members:  # Heartbeats may have arrived between the steps.
         group.members[old.member_id].heard_at_ms = old.heard_at_ms
     return group
 
@@ -177,7 +193,8 @@ def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMach
         members.append(_downgraded(old, now_ms))
 
     steps = weighed(add, list(group.members.values()), EpochMember.coding_us)
-    if not (yield from _while_same(steps, lambda: group.changes)):
+    is_complete = yield from _run_while_unchanged(steps, lambda: group.changes)
+    if not is_complete:
         return None
     group.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
     for member in members:
@@ -186,7 +203,7 @@ def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMach
     return GroupMachine(record, now_ms, members)
 
 
-def _while_same(steps: Steps[object], state: Callable[[], object]) -> Steps[bool]:
+def _run_while_unchanged(steps: Steps[object], state: Callable[[], object]) -> Steps[bool]:
     """Runs the steps, but stops and returns False as soon as the result of `state` changes."""
     before = state()
     for cost_us in steps:
@@ -199,6 +216,7 @@ def _while_same(steps: Steps[object], state: Callable[[], object]) -> Steps[bool
 def _upgraded(old: GroupMember, generation: int, shapes: Mapping[str, TopicShape]) -> EpochMember:
     profile = _profile(old.request, old.request.instance_id)
     member = EpochMember(old.member_id, profile, old.heard_at_ms, old.request.topics)
+    # A member has a carried epoch if it has not rebalanced since a downgrade.
     member.epoch = generation if old.carried_epoch is None else old.carried_epoch
     assigned = {row.topic: frozenset(row.partitions) for row in old.assignment.topics}
     member.assigned = member.target = {

@@ -3,6 +3,9 @@
 The coordinator checks that the caller is a current member. Each offset is stored in the partition
 that it refers to (see `offsets`). A write carries the coordinator's epoch and a sequence number, by
 which the partition ignores late writes.
+
+A *term* is the period in which this node coordinates the group, and `term.store.confirm` raises if
+another node has taken over. A `PartitionName` is a topic's name and a partition number.
 """
 
 from __future__ import annotations
@@ -67,12 +70,8 @@ class GroupCommits:
         if len(failures) == len(offsets):
             return failures
         try:
-            if claim.generation >= 0 and not group.exists:
-                raise GroupRefused(GroupError.ILLEGAL_GENERATION)
-            check = group.machine.check_staging if enlist else group.machine.check_commit
-            check(claim, term.now_ms)
-            if isinstance(group.machine, ConsumerGroupMachine):
-                group.machine.check_partitions(claim, (n for n in offsets if n not in failures))
+            writable = (name for name in offsets if name not in failures)
+            _check_member(group, claim, writable, term.now_ms, is_staging=enlist is not None)
         except GroupRefused as refused:
             return dict.fromkeys(offsets, refused) | failures
         for name, committed in offsets.items():
@@ -94,11 +93,11 @@ class GroupCommits:
     ) -> Failures:
         """Writes offsets without checking membership. No earlier write can overwrite them."""
         deadline = Deadline(STEP_S)
-        common = GroupOffsetRequest(sequence=term.next_sequence(), is_reset=is_reset)
+        template = GroupOffsetRequest(sequence=term.next_sequence(), is_reset=is_reset)
         with group.committing():
             await group.save(deadline)
             await term.store.confirm(deadline)
-            return await self._write_all(term, group, offsets, common, deadline)
+            return await self._write_all(term, group, offsets, template, deadline)
 
     async def _stage(
         self, term: CoordinatorTerm, group: HostedGroup, offsets: Offsets, enlist: Enlist
@@ -107,11 +106,11 @@ class GroupCommits:
         if not offsets:
             return {}
         deadline = Deadline(STEP_S)
-        common = GroupOffsetRequest(sequence=term.next_sequence())
+        template = GroupOffsetRequest(sequence=term.next_sequence())
         with group.committing():
-            common.transaction = encode_transaction(await enlist(list(offsets)))
+            template.transaction = encode_transaction(await enlist(list(offsets)))
             await group.save(deadline)
-            failures = await self._write_all(term, group, offsets, common, deadline)
+            failures = await self._write_all(term, group, offsets, template, deadline)
         # A later coordinator could have given a partition to another member, who found nothing
         # staged there. The client must then ask that coordinator, which refuses it.
         await term.store.confirm(deadline)
@@ -122,10 +121,10 @@ class GroupCommits:
         term: CoordinatorTerm,
         group: HostedGroup,
         offsets: Offsets,
-        common: GroupOffsetRequest,
+        template: GroupOffsetRequest,
         deadline: Deadline,
     ) -> Failures:
-        """Sends each offset to its partition, together with the fields of `common`."""
+        """Sends each offset to its partition, together with the fields of `template`."""
         subscription_ids = await self._subscription_ids(group, offsets, deadline)
         keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
 
@@ -136,13 +135,13 @@ class GroupCommits:
                 return id_or_failure
             committed = offsets[name]
             request = GroupOffsetRequest(subscription_id=id_or_failure)
-            request.MergeFrom(common)
+            request.MergeFrom(template)
             request.offset = committed.offset
             request.metadata = committed.metadata
             if keeps_epochs and committed.leader_epoch != NO_LEADER_EPOCH:
                 request.leader_epoch = committed.leader_epoch
             try:
-                return await self._write(term, self._group_id(name), request, deadline)
+                return await self._write(term, self._raft_group_id(name), request, deadline)
             except GroupRefused as refused:
                 return refused
 
@@ -155,14 +154,15 @@ class GroupCommits:
     ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
         """Returns the offsets that exist, or that a transaction has staged.
 
-        While the group has members, it also returns the partitions that belong to other kinds of
-        consumers. A member does not read a partition whose offset it cannot fetch.
+        While the group has members, it also returns a failure for each partition that belongs to
+        other kinds of consumers. A member does not read a partition whose offset it cannot fetch.
         """
         if group.commits:
             # A partition's new owner must see what its previous owner was allowed to commit.
             await asyncio.wait(list(group.commits))
         deadline = Deadline(STEP_S)
         conflicts: Failures = {}
+        no_offset = CommittedOffset()
 
         async def read(name: PartitionName) -> CommittedOffset:
             topic_name, partition = name
@@ -172,14 +172,14 @@ class GroupCommits:
             ):
                 conflicts[name] = used_by_others(group.key, topic_name)
             if stream is None:
-                return CommittedOffset()
+                return no_offset
             topic, subscription = stream
             if not 0 <= partition < topic.partitions:
-                return CommittedOffset()
+                return no_offset
             stored = await self._offsets.read(topic.group_ids[partition], subscription, deadline)
             if stored.has_owner and group.machine.members:
                 conflicts[name] = used_by_others(group.key, topic_name)
-                return CommittedOffset()
+                return no_offset
             is_stable = not stored.is_staged
             epoch = leader_epoch_of(stored)
             return CommittedOffset(stored.offset, stored.metadata, is_stable, epoch)
@@ -187,30 +187,30 @@ class GroupCommits:
         offsets = {}
         answers = await ask_all(names, read, comes_last=self._lacks_leader)
         for name, answer in zip(names, answers, strict=True):
-            if not isinstance(answer, RequestRefused):
-                if answer != CommittedOffset():
-                    offsets[name] = answer
-            elif answer.reason != "TOPIC_NOT_FOUND":
-                # Clients expect no error about a partition's leader here.
-                raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
+            if isinstance(answer, RequestRefused):
+                if answer.reason != "TOPIC_NOT_FOUND":
+                    # Clients expect no error about a partition's leader here.
+                    raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
+            elif answer != no_offset:
+                offsets[name] = answer
         # A deposed coordinator may not know a subscription, and would report no offsets.
         await term.store.confirm(deadline)
         return offsets, conflicts
 
-    def partitions_of(self, names: Iterable[str]) -> list[PartitionName]:
-        topics = map(self._router.catalog.topic_by_name, names)
+    def partitions_of(self, topic_names: Iterable[str]) -> list[PartitionName]:
+        topics = map(self._router.catalog.topic_by_name, topic_names)
         return [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
 
     def unwritable_partitions(self, names: Iterable[PartitionName]) -> Failures:
         unknown = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION)
         catalog = self._router.catalog
         failures: Failures = {}
-        for name, partition in names:
-            topic = catalog.topic_by_name(name)
+        for topic_name, partition in names:
+            topic = catalog.topic_by_name(topic_name)
             if topic is None or not 0 <= partition < topic.partitions:
-                failures[name, partition] = unknown
+                failures[topic_name, partition] = unknown
             elif (refusal := read_only_refusal(catalog, topic.number)) is not None:
-                failures[name, partition] = refusal
+                failures[topic_name, partition] = refusal
         return failures
 
     async def _subscription_ids(
@@ -218,26 +218,33 @@ class GroupCommits:
     ) -> dict[str, str | Failure]:
         """Returns the id of the group's subscription by topic, and creates missing ones."""
 
-        async def ensure(name: str) -> str | GroupRefused:
-            is_new = self._offsets.find(group.key, name) is None
+        async def ensure(topic_name: str) -> str | GroupRefused:
+            is_new = self._offsets.find(group.key, topic_name) is None
             try:
-                topic, row = await self._offsets.ensure(group.key, name, deadline)
+                topic, subscription = await self._offsets.ensure(group.key, topic_name, deadline)
             except GroupRefused as refused:
                 return refused
             if is_new:
-                await self._offsets.begin(topic, row, Deadline(deadline.left_s() / 4))
-            return row.subscription_id
+                # A partition without a leader must leave time for the commit to the others.
+                await self._offsets.create_positions(
+                    topic, subscription, Deadline(deadline.left_s() / 4)
+                )
+            return subscription.subscription_id
 
         topics = list(dict.fromkeys(topic for topic, _ in names))
         return dict(zip(topics, await ask_all(topics, ensure), strict=True))
 
     async def _write(
-        self, term: CoordinatorTerm, group_id: int, request: GroupOffsetRequest, deadline: Deadline
+        self,
+        term: CoordinatorTerm,
+        raft_group_id: int,
+        request: GroupOffsetRequest,
+        deadline: Deadline,
     ) -> GroupOffset:
-        """Writes one offset to the partition whose Raft group is `group_id`."""
+        """Writes one offset, and repeats the write if the term's epoch has to be raised."""
         while True:
             request.epoch = term.epoch
-            answer = await self._offsets.write(group_id, request, deadline)
+            answer = await self._offsets.write(raft_group_id, request, deadline)
             if answer.has_owner:
                 text = "a native consumer has the partition"
                 raise GroupRefused(GroupError.UNKNOWN_MEMBER_ID, text)
@@ -249,7 +256,7 @@ class GroupCommits:
             if answer.epoch > term.epoch:
                 term.epoch = answer.epoch + 1
 
-    def _group_id(self, name: PartitionName) -> int:
+    def _raft_group_id(self, name: PartitionName) -> int:
         topic_name, partition = name
         if (topic := self._router.catalog.topic_by_name(topic_name)) is None:
             raise GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION)
@@ -259,3 +266,23 @@ class GroupCommits:
         topic_name, partition = name
         topic = self._router.catalog.topic_by_name(topic_name)
         return topic is not None and self._router.lacks_leader(topic, partition)
+
+
+def _check_member(
+    group: HostedGroup,
+    claim: MemberClaim,
+    partitions: Iterable[PartitionName],
+    now_ms: int,
+    *,
+    is_staging: bool,
+) -> None:
+    """Raises GroupRefused unless the caller may commit offsets of these partitions."""
+    claims_membership = claim.generation >= 0  # A client that has not joined sends -1.
+    if claims_membership and not group.exists:
+        raise GroupRefused(GroupError.ILLEGAL_GENERATION)
+    if is_staging:
+        group.machine.check_staging(claim, now_ms)
+    else:
+        group.machine.check_commit(claim, now_ms)
+    if isinstance(group.machine, ConsumerGroupMachine):
+        group.machine.check_partitions(claim, partitions)

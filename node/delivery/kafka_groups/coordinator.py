@@ -254,7 +254,7 @@ class GroupCoordinator:
             self._checked_changes = changes
             for term in self.terms():
                 for group in term.hosted():
-                    group.check_row()
+                    group.check_catalog_object()
         if not self._next_sweep.left_s():
             self._next_sweep = Deadline(_SWEEP_S)
             self._background.start("cleanup", self._sweep)
@@ -317,6 +317,6 @@ class GroupCoordinator:
         await asyncio.sleep(0)
         await term.load(key)
         with suppress(GroupRefused), term.open(key) as group:
-            if group.machine.is_idle and group.row is summary.row:
+            if group.machine.is_idle and group.catalog_object is summary.row:
                 await self.removal.clean_up(term, group)
                 self._cleaned[key] = summary

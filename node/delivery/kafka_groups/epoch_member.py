@@ -1,4 +1,9 @@
-"""Defines the members of consumer groups (KIP-848) and share groups, and their heartbeats."""
+"""Defines the members of consumer groups (KIP-848) and share groups, and their heartbeats.
+
+In these groups the coordinator assigns the partitions. The group's *epoch* rises when it needs a
+new assignment, and a member's epoch says which assignment the member has reached. A *static* member
+has an `instance_id`, which survives its restart. A *classic* member uses JoinGroup and SyncGroup.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,7 @@ from node.delivery.kafka_groups.model import MEMBER_OVERHEAD_BYTES, GroupJoin, G
 from node.v1.group_members_pb2 import EpochMemberDetails, MemberPartitions
 from node.v1.groups_pb2 import GroupMemberRecord, GroupProtocol
 
+# These epochs have a special meaning in a heartbeat.
 JOIN_EPOCH = 0
 LEAVE_EPOCH = -1
 AWAY_EPOCH = -2  # A static member has stopped, and keeps its partitions for its session timeout.
@@ -63,10 +69,11 @@ class MemberProfile:
     def size(self, topics: Iterable[str]) -> int:
         """Estimates the member's memory in bytes."""
         ids = self.instance_id or "", self.rack_id or "", self.client_id
-        texts = *ids, self.regex, self.principal
-        names = (*texts, *self.protocols, *{*self.names, *topics})
-        name_bytes = sum(map(len, names)) + _NAME_OVERHEAD_BYTES * len(names)
-        return MEMBER_OVERHEAD_BYTES + name_bytes + sum(map(len, self.protocols.values()))
+        topic_names = {*self.names, *topics}
+        strings = (*ids, self.regex, self.principal, *self.protocols, *topic_names)
+        string_bytes = sum(map(len, strings)) + _NAME_OVERHEAD_BYTES * len(strings)
+        metadata_bytes = sum(map(len, self.protocols.values()))
+        return MEMBER_OVERHEAD_BYTES + string_bytes + metadata_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +103,7 @@ class GroupHeartbeat:
             value = getattr(self, name)
             if value is not None and value != getattr(profile, name):
                 changes[name] = value
+        # The sender of such a heartbeat is no longer a classic member, so it loses its protocols.
         if changes or profile.protocols:
             return replace(profile, **changes, protocols={})
         return profile
@@ -129,14 +137,14 @@ class EpochMember:
     heard_at_ms: int
     topics: tuple[str, ...] = ()  # those of its subscription that it may read
     epoch: int = JOIN_EPOCH
-    previous_epoch: int = JOIN_EPOCH
+    previous_epoch: int = JOIN_EPOCH  # The member still sends this one if it has missed an answer.
     assigned: Assignment = field(default_factory=dict)
     target: Assignment = field(default_factory=dict)
     held: Mapping[TopicRef, Mapping[int, int]] = field(default_factory=dict)
     is_revoking: bool = False
     deadline_ms: int | None = None  # for its next step in a rebalance
     checked_version: int | None = None  # of the catalog from which `topics` were derived
-    size: int = 0
+    size: int = 0  # its estimated memory in bytes
     record: GroupMemberRecord | None = None  # caches `to_record` until the member changes
 
     @classmethod
@@ -184,16 +192,18 @@ class EpochMember:
     def replace_topics(self, topics: tuple[str, ...]) -> None:
         """Sets `topics`, and patches the cached record if possible. A new topic can change all
         members at once, and encoding them all again would be slow."""
-        old, self.record = self.record, None
-        if old is not None and self.profile.names not in (self.topics, topics):
+        cached, self.record = self.record, None
+        # The encoded details omit names that equal the topics, and then cannot be reused.
+        if cached is not None and self.profile.names not in (self.topics, topics):
             self.record = GroupMemberRecord()
-            self.record.CopyFrom(old)
+            self.record.CopyFrom(cached)
             self.record.topics[:] = topics
         self.topics = topics
 
     def subscriber(self) -> Subscriber:
         instance_id = self.profile.instance_id
-        order = instance_id is None, instance_id or self.member_id
+        is_dynamic = instance_id is None
+        order = is_dynamic, instance_id or self.member_id  # Static members come first.
         return Subscriber(self.member_id, order, self.topics, self.target)
 
     @property
@@ -216,9 +226,11 @@ class EpochMember:
             names_are_topics=profile.names == self.topics,
             regex=profile.regex,
             assignor=profile.assignor,
-            assigned=[_row(ref, numbers) for ref, numbers in sorted(self.assigned.items())],
+            assigned=[
+                _partitions_record(ref, numbers) for ref, numbers in sorted(self.assigned.items())
+            ],
             held=[
-                _row(ref, epochs, [epochs[number] for number in sorted(epochs)])
+                _partitions_record(ref, epochs, [epochs[number] for number in sorted(epochs)])
                 for ref, epochs in sorted(self.held.items())
             ],
         )
@@ -235,12 +247,17 @@ def member_record(
         client_host=profile.client_host,
         session_timeout_ms=profile.session_timeout_ms,
         rebalance_timeout_ms=profile.rebalance_timeout_ms,
-        protocols=[GroupProtocol(name=n, metadata=m) for n, m in profile.protocols.items()],
+        protocols=[
+            GroupProtocol(name=name, metadata=metadata)
+            for name, metadata in profile.protocols.items()
+        ],
         topics=topics,
     )
 
 
-def _row(ref: TopicRef, numbers: Iterable[int], epochs: Sequence[int] = ()) -> MemberPartitions:
+def _partitions_record(
+    ref: TopicRef, numbers: Iterable[int], epochs: Sequence[int] = ()
+) -> MemberPartitions:
     return MemberPartitions(
         topic=ref.name, topic_id=ref.topic_id, partitions=sorted(numbers), epochs=epochs
     )

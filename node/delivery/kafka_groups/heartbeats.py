@@ -1,4 +1,12 @@
-"""Serves the heartbeats with which members join, stay in and leave a consumer or share group."""
+"""Serves the heartbeats with which members join, stay in and leave a consumer or share group.
+
+The request's epoch selects the action: JOIN_EPOCH joins, a lower one leaves, and a higher one
+continues a membership. The group's *machine* holds its members. A change of protocol can replace
+it during any await, so it is looked up again for each step.
+
+Before a member gets a topic, the group *opens* it: it creates its subscription there, and checks
+that no other kind of consumer prevents its use.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +39,8 @@ from node.delivery.kafka_groups.model import (
 )
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 
-_RIGHTS_PER_TURN = 250
-_CHECK_AGAIN = -1  # No catalog has this version.
+_RIGHTS_PER_TURN = 250  # topics whose rights are checked in one turn of the event loop
+_CHECK_AGAIN = -1  # No catalog has this version, so the next heartbeat derives the topics again.
 
 
 @dataclass(slots=True, kw_only=True)
@@ -55,24 +63,24 @@ class HeartbeatHandler:
     require_join: Callable[[tuple[str, ...]], None]  # raises unless it may join with these topics
 
     async def serve(self) -> HeartbeatAnswer:
-        self._check()
+        self._check_request()
         if not self.request.member_id:
             self.request = replace(self.request, member_id=self.membership.new_id())
         try:
             if self.request.epoch < JOIN_EPOCH:
-                self._existing().depart(self.request, self.term.now_ms)
+                self._joined_machine().depart(self.request, self.term.now_ms)
                 await self.membership.settle_protocol(self.term, self.group)
                 answer = HeartbeatAnswer(self.request.member_id, self.request.epoch)
             else:
-                await self._update()
-                await self.membership.reassign(self._existing())
-                answer = self._existing().answer(self.request, self.term.now_ms)
+                await self._update_member()
+                await self.membership.reassign(self._joined_machine())
+                answer = self._joined_machine().answer(self.request, self.term.now_ms)
         finally:
             self.term.count(self.group)
         await self.group.save(Deadline(STEP_S))
         return answer
 
-    def _check(self) -> None:
+    def _check_request(self) -> None:
         if self.membership.catalog.counters.machine_version < features.GROUP_COORDINATORS:
             text = "this group protocol needs all nodes of the cluster to be upgraded"
             raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
@@ -82,7 +90,7 @@ class HeartbeatHandler:
             text = f"ids can have {GROUP_TEXT_BYTES_MAX} bytes at most"
             raise GroupRefused(GroupError.INVALID_REQUEST, text)
 
-    async def _update(self) -> None:
+    async def _update_member(self) -> None:
         """Adds or changes the member, and derives its topics again if they may have changed."""
         request = self.request
         term = self.term
@@ -90,9 +98,12 @@ class HeartbeatHandler:
         if existing is not None and request.epoch != JOIN_EPOCH:
             profile = request.applied_to(existing.profile)
             same_subscription = profile.subscription == existing.profile.subscription
-            if same_subscription and existing.checked_version == self.membership.catalog.version:
-                if profile is not existing.profile:
-                    self._existing().update(request, existing.topics, term.now_ms, term.room())
+            same_catalog = existing.checked_version == self.membership.catalog.version
+            if same_subscription and same_catalog:
+                if profile is not existing.profile:  # A setting has changed, such as a timeout.
+                    self._joined_machine().update(
+                        request, existing.topics, term.now_ms, term.room()
+                    )
                 return
         else:
             profile = request.applied_to(MemberProfile())
@@ -101,11 +112,16 @@ class HeartbeatHandler:
         if not same_subscription and not all(map(self.may_consume, profile.names)):
             text = "the member may not consume one of the topics that it names"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text)
-        if not same_subscription or existing is None or existing.checked_version is None:
+        is_first_derivation = existing is None or existing.checked_version is None
+        if not same_subscription or is_first_derivation:
             await term.store.confirm(Deadline(STEP_S))  # The member may know of newer topics.
+        await self._derive_topics(profile, is_new_subscription=not same_subscription)
+
+    async def _derive_topics(self, profile: MemberProfile, *, is_new_subscription: bool) -> None:
+        """Subscribes the member to its topics, and notes the catalog version that they are from."""
         version = self.membership.catalog.version
-        topics = await self._resolve(profile)
-        if not same_subscription:
+        topics = await self._permitted_topics(profile)
+        if is_new_subscription:
             self.require_join(topics)
         with self.group.claim(topics, self.owner):
             has_unopened = self.opener.unopened(self.group, topics)
@@ -114,8 +130,9 @@ class HeartbeatHandler:
         # A topic may become free without a change of the catalog, so a refused one is tried again.
         member.checked_version = version if is_complete else _CHECK_AGAIN
 
-    async def _resolve(self, profile: MemberProfile) -> tuple[str, ...]:
-        """Returns the topics that the member may consume, or more than the limit allows."""
+    async def _permitted_topics(self, profile: MemberProfile) -> tuple[str, ...]:
+        """Returns the topics that the member may consume. It stops at one more than the limit,
+        which `HostedGroup.claim` then refuses."""
         matched = await self.matching(profile.regex) if profile.regex else ()
         topics = set[str]()
         async for name in PacedItems((*profile.names, *matched), _RIGHTS_PER_TURN):
@@ -135,35 +152,44 @@ class HeartbeatHandler:
         opened, refusals = await self.opener.open(group, unopened)
         topics = tuple(name for name in wanted if name not in read_only and name not in refusals)
         if wanted and not topics:
-            raise next(iter((read_only | refusals).values()))
+            first_refusal = next(iter((read_only | refusals).values()))
+            raise first_refusal
         machine = await self._machine_to_update()
         member = machine.update(self.request, topics, term.now_ms, term.room())
         group.use(topics)
         term.count(group)
         if opened:
-            try:
-                # Once saved, the group's topics are closed to native consumers. Opening them again
-                # detects a consumer that attached before the save.
-                machine.changes += 1
-                await group.save(Deadline(STEP_S))
-                opened, late_refusals = await self.opener.open(group, list(opened))
-                if late_refusals:  # The member's next attempt leaves that topic out.
-                    raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
-            except BaseException:
-                is_new = member.epoch == JOIN_EPOCH and not member.held
-                if is_new and machine.members.get(member.member_id) is member:
-                    machine.remove(member)
-                raise
-            group.opened.update(opened)
+            await self._save_and_reopen(machine, member, list(opened))
         return member, not refusals
+
+    async def _save_and_reopen(
+        self, machine: EpochGroup, member: EpochMember, topics: list[str]
+    ) -> None:
+        """Secures newly opened topics. If that fails, a member that has just joined is removed.
+
+        Once saved, the group's topics are closed to native consumers. Opening them again detects a
+        consumer that attached before the save.
+        """
+        try:
+            machine.changes += 1  # This forces the save.
+            await self.group.save(Deadline(STEP_S))
+            opened, refusals = await self.opener.open(self.group, topics)
+            if refusals:  # The member's next attempt leaves that topic out.
+                raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
+        except BaseException:
+            is_new = member.epoch == JOIN_EPOCH and not member.held
+            if is_new and machine.members.get(member.member_id) is member:
+                machine.remove(member)
+            raise
+        self.group.opened.update(opened)
 
     async def _machine_to_update(self) -> EpochGroup:
         """Returns the group's machine. A join first converts a classic group with members."""
         self.term.store.check()
         if self.request.epoch != JOIN_EPOCH:
-            return self._existing()
+            return self._joined_machine()
         async with self.group.converting:
-            classic = self._convertible()
+            classic = self._convertible_machine()
             if classic and classic.members:
                 steps = upgrade_steps(classic, self.membership.shape_of, self.term.now_ms)
                 if (upgraded := await in_turns(steps)) is None:
@@ -176,25 +202,25 @@ class HeartbeatHandler:
     def _admit(self) -> EpochMember | None:
         """Checks the heartbeat before any subscription is created. Returns its member, if known."""
         if self.request.epoch != JOIN_EPOCH:
-            return self._existing().admit(self.request, self.term.now_ms)
-        classic = self._convertible()
+            return self._joined_machine().admit(self.request, self.term.now_ms)
+        classic = self._convertible_machine()
         if classic and classic.members:
             check_upgrade(classic)
             return None
         machine = self.group.machine_to_join(self.machine_type, self.term.now_ms)
         return machine.admit(self.request, self.term.now_ms)
 
-    def _existing(self) -> EpochGroup:
+    def _joined_machine(self) -> EpochGroup:
         """Returns the machine for a member that has joined before.
 
         One that has timed out must join again, even if its group has gone or become classic since.
         Kafka answers GROUP_ID_NOT_FOUND then, at which clients give up.
         """
-        may_join = not self.group.exists or self._convertible() is not None
+        may_join = not self.group.exists or self._convertible_machine() is not None
         error = GroupError.UNKNOWN_MEMBER_ID if may_join else GroupError.GROUP_ID_NOT_FOUND
         return self.group.machine_of(self.machine_type, error)
 
-    def _convertible(self) -> GroupMachine | None:
+    def _convertible_machine(self) -> GroupMachine | None:
         """Returns the group's machine if it is classic and the request is for a consumer group."""
         machine = self.group.machine
         is_consumer = self.machine_type is ConsumerGroupMachine

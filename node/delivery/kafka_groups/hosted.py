@@ -1,8 +1,8 @@
 """Connects the state machine of a Kafka group with its stored record.
 
-The record has two places. The catalog object, called `row` here, has the name, owner and topics.
-The `GroupStore` has the members. The group is unsaved while the machine's count of changes exceeds
-the count at the last save.
+The record is stored in two places. A catalog object has the name, owner and topics, and the rows of
+the `GroupStore` have the members. The group is unsaved while `machine.changes` exceeds its value at
+the last save, so incrementing it requests a save.
 """
 
 from __future__ import annotations
@@ -82,14 +82,14 @@ class HostedGroup:
         self._claims: Counter[str] = Counter()  # topics that running requests are about to add
         self._saved_changes = 0
         self._saving = asyncio.Lock()
-        self._revision = self._row_revision()  # of the catalog object, as last loaded or saved
+        self._revision = self._object_revision()  # of the catalog object, as last loaded or saved
         # Saving again completes an interrupted save, or moves the members out of the catalog.
         has_members_to_move = store.has_rows and record.members
         if key in store.keys or record.has_members or has_members_to_move:
             self.machine.changes += 1
 
     @property
-    def row(self) -> StoredObject | None:
+    def catalog_object(self) -> StoredObject | None:
         return self._objects.catalog.object_by_name(GROUP_KIND, object_name(self.key))
 
     @property
@@ -98,7 +98,11 @@ class HostedGroup:
 
     @property
     def exists(self) -> bool:
-        return not self.machine.is_idle or self.row is not None or self.key in self._store.keys
+        return (
+            not self.machine.is_idle
+            or self.catalog_object is not None
+            or self.key in self._store.keys
+        )
 
     @property
     def is_saved(self) -> bool:
@@ -108,27 +112,28 @@ class HostedGroup:
         """Returns whether the group has a subscription on the topic."""
         return self._has_subscription(self.group_type, topic)
 
-    def machine_of(self, wanted: type[M], otherwise: GroupError) -> M:
+    def machine_of(self, machine_type: type[M], otherwise: GroupError) -> M:
         """Returns the machine, or raises GroupRefused if the group has another type."""
-        if not isinstance(self.machine, wanted):
+        if not isinstance(self.machine, machine_type):
             text = f"{self.name} is a {self.group_type.name.lower()} group"
             raise GroupRefused(otherwise, text)
         return self.machine
 
-    def machine_to_join(self, wanted: type[M], now_ms: int) -> M:
+    def machine_to_join(self, machine_type: type[M], now_ms: int) -> M:
         """Returns a machine of the wanted type, valid until the next await, or raises GroupRefused.
 
         A new group takes any type. An empty group can change between classic and consumer, which
         store their offsets alike.
         """
-        has_offsets = GroupType.SHARE not in (wanted.group_type, self.group_type)
-        may_change = not self.machine.members and (has_offsets or not self.exists)
-        if may_change and not isinstance(self.machine, wanted):
+        both_use_offsets = GroupType.SHARE not in (machine_type.group_type, self.group_type)
+        may_change = not self.machine.members and (both_use_offsets or not self.exists)
+        if may_change and not isinstance(self.machine, machine_type):
             record = GroupRecord(generation=self.machine.to_record().generation)
-            self.convert(wanted(record, now_ms))
-        if wanted.group_type is GroupType.CLASSIC:
-            return self.machine_of(wanted, GroupError.INCONSISTENT_GROUP_PROTOCOL)
-        return self.machine_of(wanted, GroupError.GROUP_ID_NOT_FOUND)
+            self.convert(machine_type(record, now_ms))
+        # The protocols have different errors for a group of the wrong type.
+        if machine_type.group_type is GroupType.CLASSIC:
+            return self.machine_of(machine_type, GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        return self.machine_of(machine_type, GroupError.GROUP_ID_NOT_FOUND)
 
     def convert(self, machine: Machine) -> None:
         """Replaces the machine by one of another type. A new group is not saved for that alone."""
@@ -145,7 +150,10 @@ class HostedGroup:
     def claim(self, topics: Collection[str], principal: str) -> Iterator[None]:
         """Counts the topics among `guarded_topics` while a request prepares them, and makes the
         principal the owner of an unused group. Raises RequestRefused QUOTA."""
-        if self.row is None and self._objects.catalog.count_objects(GROUP_KIND) >= GROUPS_MAX:
+        if (
+            self.catalog_object is None
+            and self._objects.catalog.count_objects(GROUP_KIND) >= GROUPS_MAX
+        ):
             text = f"the cluster has {GROUPS_MAX} consumer groups, the maximum"
             raise RequestRefused("QUOTA", text, limit=("consumer_groups", GROUPS_MAX))
         if len(self.guarded_topics().union(topics)) > GROUP_TOPICS_MAX:
@@ -179,27 +187,32 @@ class HostedGroup:
 
     async def save(self, deadline: Deadline) -> None:
         """Returns when all changes up to this call are replicated."""
-        wanted = self.machine.changes
-        if self._saved_changes < wanted:
+        changes_at_call = self.machine.changes
+        if self._saved_changes < changes_at_call:
             async with self._saving:
-                if self._saved_changes < wanted:
+                if self._saved_changes < changes_at_call:
                     await self._write(deadline)
 
     async def delete(self, deadline: Deadline) -> None:
         async with self._saving:
-            await self._drop_rows()
-            while self.row is not None:
+            await self._delete_from_store()
+            while (
+                self.catalog_object is not None
+            ):  # An attempt does nothing if the revision has changed.
                 revision = await self._fenced_revision(deadline)
-                await self._objects.delete(partial(self._row_at, revision), deadline)
+                await self._objects.delete(partial(self._object_at, revision), deadline)
             self._saved_changes = self.machine.changes
             self.topics.clear()
 
-    def check_row(self) -> None:
+    def check_catalog_object(self) -> None:
         """Saves the group again if its object was replaced, as by a late write of an old term."""
-        if self.machine.members and self.is_saved and self._revision != self._row_revision():
+        if self.machine.members and self.is_saved and self._revision != self._object_revision():
             self.machine.changes += 1
 
     async def _write(self, deadline: Deadline) -> None:
+        """Saves in an order that lets the next coordinator complete an interrupted save: the
+        store's rows are written before the catalog object, and deleted after it."""
+        # This caches the members' encodings with pauses, so that `to_record` is quick.
         await in_turns(self.machine.encoding_steps())
         changes = self.machine.changes
         record = self.machine.to_record()
@@ -207,10 +220,10 @@ class HostedGroup:
         if record.members or self.key in self._store.keys:
             await self._store.put(self.key, record)
         if (entry := self._entry_to_write(record)) is not None:
-            await self._put_row(encode_group(entry), deadline)
-        self._revision = self._row_revision()
+            await self._put_object(encode_group(entry), deadline)
+        self._revision = self._object_revision()
         if not record.members:
-            await self._drop_rows()
+            await self._delete_from_store()
         self._saved_changes = changes
 
     def _complete_record(self, record: GroupRecord) -> None:
@@ -238,8 +251,11 @@ class HostedGroup:
     def _entry_to_write(self, record: GroupRecord) -> GroupRecord | None:
         """Returns the new content of the catalog object, or None if it is up to date."""
         stored = stored_group(self._objects.catalog, self.key)
-        if not (record.members and self._store.has_rows):
+        are_members_in_store = record.members and self._store.has_rows
+        if not are_members_in_store:
             return None if stored == record else record
+        # The catalog gets only a summary. The generation and the committed topics are left out of
+        # the comparison, so that a rebalance does not write to the catalog.
         entry = directory_entry(record)
         if stored is not None and stored.has_members and directory_entry(stored) == entry:
             return None
@@ -247,10 +263,12 @@ class HostedGroup:
         entry.committed_topics.extend(record.committed_topics)
         return entry
 
-    async def _put_row(self, value: bytes, deadline: Deadline) -> None:
-        def make(revision: int, request_id: int) -> PutObject | None:
+    async def _put_object(self, value: bytes, deadline: Deadline) -> None:
+        """Writes the catalog object by compare-and-set, and retries if its revision has changed."""
+
+        def build_command(revision: int, request_id: int) -> PutObject | None:
             self._store.check()
-            if revision != self._row_revision():
+            if revision != self._object_revision():
                 return None
             name = object_name(self.key)
             return PutObject(
@@ -260,25 +278,25 @@ class HostedGroup:
         stored = None
         while stored is None:
             revision = await self._fenced_revision(deadline)
-            stored = await self._objects.write(partial(make, revision), deadline)
+            stored = await self._objects.write(partial(build_command, revision), deadline)
         # The command may have come after the next coordinator loaded the group.
         self._store.check()
 
     async def _fenced_revision(self, deadline: Deadline) -> int:
         """Returns the object's revision, and confirms that no later coordinator has written it.
         A command that expects this revision fails once such a coordinator changes the object."""
-        revision = self._row_revision()
+        revision = self._object_revision()
         await self._store.confirm(deadline)
         return revision
 
-    async def _drop_rows(self) -> None:
+    async def _delete_from_store(self) -> None:
         if self.key in self._store.keys:
             await self._store.put(self.key, None)
 
-    def _row_revision(self) -> int:
-        row = self.row
-        return 0 if row is None else row.revision
+    def _object_revision(self) -> int:
+        stored = self.catalog_object
+        return 0 if stored is None else stored.revision
 
-    def _row_at(self, revision: int) -> StoredObject | None:
+    def _object_at(self, revision: int) -> StoredObject | None:
         self._store.check()
-        return self.row if self._row_revision() == revision else None
+        return self.catalog_object if self._object_revision() == revision else None

@@ -1,6 +1,7 @@
 """Finds the coordinator of a Kafka group, and reads its saved members, from any node.
 
-The saved members are for display, and reading them needs no coordinator.
+A group's `key` is its escaped name. The catalog has a record of each group, and the group's shard
+has its members. The saved members are for display, and reading them needs no coordinator.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ from quorumq.channel import Kind, method
 REMOVE_MEMBER = peer_method("group.remove_member", RemoveGroupMember, Empty)
 
 FIND_S = 1.0
-_REMOVE_S = 5.0
+_REMOVE_TIMEOUT_S = 5.0
 _PROTOCOL = "kafka"
 
 # A view is more useful without members than late.
-_WAIT_S = 1.0
-_GROUPS_PER_TURN = 50
+_MEMBERS_TIMEOUT_S = 1.0
+_GROUPS_PER_TURN = 50  # of the event loop
 
 
 class CoordinatorLocator:
@@ -81,20 +82,22 @@ class CoordinatorLocator:
         if shard == CONTROLLER_GROUP_ID or self.has_port(leader_id):
             return leader_id
         nodes = sorted(member.node_id for member in router.catalog.members())
-        others = [
+        candidates = [
             node_id for node_id in nodes if self.has_port(node_id) and router.reaches(node_id)
         ]
-        return others[shard % len(others)] if others else leader_id
+        if not candidates:
+            return leader_id
+        return candidates[shard % len(candidates)]  # This spreads the shards over the nodes.
 
     async def find(self, key: str, deadline: Deadline) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
-        await self._reach(lambda: [self.shard_of(key)], deadline)
+        await self._await_leaders(lambda: [self.shard_of(key)], deadline)
         return self.node_at(self.shard_of(key))
 
     async def await_all(self) -> None:
         """Raises GroupRefused unless every group has a coordinator."""
-        await self._reach(lambda: self.shards, Deadline(FIND_S))
+        await self._await_leaders(lambda: self.shards, Deadline(FIND_S))
 
     async def records(self, keys: Iterable[str], deadline: Deadline) -> dict[str, GroupRecord]:
         """Returns the saved records of the groups that exist; see `saved_records`."""
@@ -108,13 +111,14 @@ class CoordinatorLocator:
             if node_id == self._router.node_id:
                 await self._calls.answer(REMOVE_MEMBER.name, request.SerializeToString())
             else:
-                await self._calls.ask(node_id, REMOVE_MEMBER, request, timeout_s=_REMOVE_S)
+                await self._calls.ask(node_id, REMOVE_MEMBER, request, timeout_s=_REMOVE_TIMEOUT_S)
         except (GroupRefused, PeerError) as error:
             text = f"the group's coordinator did not answer: {error}"
             raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=True) from error
 
-    async def _reach(self, shards: Callable[[], Sequence[int]], deadline: Deadline) -> None:
-        """Waits until each shard has a reachable leader, or raises GroupRefused."""
+    async def _await_leaders(self, shards: Callable[[], Sequence[int]], deadline: Deadline) -> None:
+        """Waits until each shard has a reachable leader, or raises GroupRefused. `shards` is a
+        function, because the internal topic may be created during the wait."""
 
         def is_reachable() -> bool:
             return self.is_enabled and all(map(self._router.reaches_leader, shards()))
@@ -166,22 +170,31 @@ async def saved_records(
         async for key in PacedItems(list(keys), _GROUPS_PER_TURN)
         if (record := stored_group(catalog, key)) is not None
     }
-    keys_by_shard: dict[int, GroupKeys] = {}
-    if (topic := catalog.internal_topic(GROUPS_TOPIC)) is not None:
-        for key, record in records.items():
-            if record.has_members or record.members:
-                keys_by_shard.setdefault(
-                    group_among(topic.group_ids, key), GroupKeys()
-                ).keys.append(key)
-    shard_deadline = Deadline(min(_WAIT_S, deadline.left_s()))
+    keys_by_shard = _keys_with_members(router, records)
+    shard_deadline = Deadline(min(_MEMBERS_TIMEOUT_S, deadline.left_s()))
 
-    async def ask(group_id: int) -> GroupRecords:
-        return await router.ask(group_id, READ_RECORDS, keys_by_shard[group_id], shard_deadline)
+    async def ask(shard: int) -> GroupRecords:
+        return await router.ask(shard, READ_RECORDS, keys_by_shard[shard], shard_deadline)
 
     for answer in await ask_all(list(keys_by_shard), ask):
         if not isinstance(answer, RequestRefused):
             records.update(answer.records)
     return records
+
+
+def _keys_with_members(
+    router: PartitionRouter, records: Mapping[str, GroupRecord]
+) -> dict[int, GroupKeys]:
+    """Returns the keys of the groups that have members, by the partition to ask for them."""
+    topic = router.catalog.internal_topic(GROUPS_TOPIC)
+    if topic is None:
+        return {}
+    keys_by_shard: dict[int, GroupKeys] = {}
+    for key, record in records.items():
+        if record.has_members or record.members:
+            shard = group_among(topic.group_ids, key)
+            keys_by_shard.setdefault(shard, GroupKeys()).keys.append(key)
+    return keys_by_shard
 
 
 async def subscription_members(
@@ -190,7 +203,7 @@ async def subscription_members(
     """Returns the members that consume through a subscription, each with its partitions."""
     if active_group(router.catalog, topic, subscription) is None:
         return []
-    records = await saved_records(router, [subscription.name], Deadline(_WAIT_S))
+    records = await saved_records(router, [subscription.name], Deadline(_MEMBERS_TIMEOUT_S))
     return members_in(records.get(subscription.name), topic)
 
 

@@ -241,7 +241,7 @@ class GroupMembership(TopicOpener):
 
     async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
         topic, row = await self._offsets.ensure(key, name, deadline)
-        if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_TIMEOUT_S))):
+        if has_owner(await self._offsets.create_positions(topic, row, Deadline(_PROBE_TIMEOUT_S))):
             raise used_by_others(key, name)
         return row.subscription_id
 

@@ -29,6 +29,7 @@ from node.partition.commands import (
     StageInputs,
 )
 from node.partition.commands.positions import NO_LEADER_EPOCH
+from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.read_only import stored_id
@@ -51,14 +52,18 @@ GROUP_SETTINGS = subscription_settings.stored(
     )
 )
 
+# The answer of each partition of a topic.
 Offsets = Sequence[GroupOffset | RequestRefused]
+
+# A write with this sequence number creates a missing position, and leaves an existing one alone.
+_CREATE_IF_MISSING = 0
 
 
 class GroupOffsets:
     """Reads and writes offsets at the partitions' leaders, which run the `_here` methods.
 
-    `key` is the escaped name of a Kafka group, `name` is the full name of a topic, and `group_id`
-    identifies the Raft group of a partition.
+    `group_key` is the escaped name of a Kafka group, and also the name of its subscriptions.
+    `raft_group_id` identifies a partition.
     """
 
     def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
@@ -71,47 +76,62 @@ class GroupOffsets:
         )
         self.find = partial(find_subscription, self._catalog)
 
-    def is_kept(self, key: str, group_type: GroupType, name: str) -> bool:
+    def is_kept(self, group_key: str, group_type: GroupType, topic_name: str) -> bool:
         """Returns whether the group has a subscription, or may get one from a running restore."""
-        return bool(self.find(key, name, kind_of(group_type)) or self._catalog.hidden_topic(name))
+        return bool(
+            self.find(group_key, topic_name, kind_of(group_type))
+            or self._catalog.hidden_topic(topic_name)
+        )
 
-    async def ensure(self, key: str, name: str, deadline: Deadline) -> tuple[Topic, Subscription]:
+    async def ensure(
+        self, group_key: str, topic_name: str, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
         """Creates the subscription if it is missing. Raises GroupRefused if it is a queue."""
-        topic = self._access.topic_here(name, None)
-        if self._catalog.subscription_by_name(topic.number, key) is None:
-            await self._create(key, topic, deadline)
-        if (found := self.find(key, name)) is None:
-            raise used_by_others(key, name)
+        topic = self._access.topic_here(topic_name, None)
+        if self._catalog.subscription_by_name(topic.number, group_key) is None:
+            await self._create(group_key, topic, deadline)
+        if (found := self.find(group_key, topic_name)) is None:
+            raise used_by_others(group_key, topic_name)
         return found
 
-    async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
+    async def create_positions(
+        self, topic: Topic, subscription: Subscription, deadline: Deadline
+    ) -> Offsets:
         """Creates the missing positions with NO_OFFSET, and returns each partition's answer."""
-        request = GroupOffsetRequest(subscription_id=row.subscription_id, offset=NO_OFFSET)
+        request = GroupOffsetRequest(
+            subscription_id=subscription.subscription_id,
+            offset=NO_OFFSET,
+            sequence=_CREATE_IF_MISSING,
+        )
         return await self._router.ask_all(topic.group_ids, self._write, request, deadline)
 
-    async def read_all(self, topic: Topic, row: Subscription, deadline: Deadline) -> Offsets:
-        request = GroupOffsetRequest(subscription_id=row.subscription_id)
+    async def read_all(
+        self, topic: Topic, subscription: Subscription, deadline: Deadline
+    ) -> Offsets:
+        request = GroupOffsetRequest(subscription_id=subscription.subscription_id)
         return await self._router.ask_all(topic.group_ids, self._read, request, deadline)
 
-    async def read(self, group_id: int, row: Subscription, deadline: Deadline) -> GroupOffset:
-        request = GroupOffsetRequest(subscription_id=row.subscription_id)
-        return await self._router.ask(group_id, self._read, request, deadline)
+    async def read(
+        self, raft_group_id: int, subscription: Subscription, deadline: Deadline
+    ) -> GroupOffset:
+        request = GroupOffsetRequest(subscription_id=subscription.subscription_id)
+        return await self._router.ask(raft_group_id, self._read, request, deadline)
 
     async def write(
-        self, group_id: int, request: GroupOffsetRequest, deadline: Deadline
+        self, raft_group_id: int, request: GroupOffsetRequest, deadline: Deadline
     ) -> GroupOffset:
-        return await self._router.ask(group_id, self._write, request, deadline)
+        return await self._router.ask(raft_group_id, self._write, request, deadline)
 
-    async def delete(self, row: Subscription, deadline: Deadline) -> None:
-        """The partitions drop their positions by themselves."""
-        command = t.DeleteSubscription(subscription_id=row.subscription_id)
+    async def delete(self, subscription: Subscription, deadline: Deadline) -> None:
+        """Deletes the subscription from the catalog. The partitions then drop their positions."""
+        command = t.DeleteSubscription(subscription_id=subscription.subscription_id)
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
             await self._access.command(lambda: command, Done, deadline)
 
-    async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
+    async def _create(self, group_key: str, topic: Topic, deadline: Deadline) -> None:
         command = t.CreateSubscription(
             topic_id=topic.topic_id,
-            name=key,
+            name=group_key,
             kind=SubscriptionKind.STREAM,
             settings=GROUP_SETTINGS,
             start=StartPosition(earliest={}).SerializeToString(),
@@ -119,42 +139,60 @@ class GroupOffsets:
         with ignoring("ALREADY_EXISTS"):
             reply = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
             if not reply.already_existed:
-                logger.info("created subscription %s of %s for a consumer group", key, topic.name)
+                logger.info(
+                    "created subscription %s of %s for a consumer group", group_key, topic.name
+                )
 
     async def _read_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
         await local.group.read_index()
         return _offset_of(local, stored_id(self._catalog, local, request.subscription_id))
 
     async def _write_here(self, local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
-        """Commits an offset. The answer has `has_owner` if a native consumer prevents that, or a
-        higher epoch if a later coordinator does. A repeated request has no effect."""
+        """Commits an offset, or stages it if the request has a transaction."""
         machine = local.store.machine
         subscription_id = request.subscription_id
-        is_begin = not request.sequence
-        if is_begin and machine.positions.get(subscription_id) is not None:
+        only_creates = request.sequence == _CREATE_IF_MISSING
+        if only_creates and machine.positions.get(subscription_id) is not None:
             return await self._read_here(local, request)
-        version = features.TRANSACTIONS if request.transaction else features.GROUPS
-        if request.HasField("leader_epoch"):
-            version = features.COMMITTED_EPOCHS
-        version = accounts_version(self._catalog) or version
+        version = self._required_version(request)
         await self._router.ensure_machine_version(local, version)
+        # A group without an offset may still read every record, so its position is the first one.
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):
-            local.moves_back()
+            local.moves_back()  # Retention must keep consumed records until the commit is applied.
         mark = GroupMark(request.epoch, request.sequence, request.offset, leader_epoch_of(request))
         commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
         if request.is_reset and version >= features.ACCOUNTS:
-            commit.cause = Cause.SEEK
+            commit.cause = Cause.SEEK  # Skipped records do not count as consumed.
         result = await _propose_commit(local, commit, request.transaction)
-        if not isinstance(result, CommandRefused):
-            return GroupOffset(epoch=request.epoch)
-        if result.reason is Reason.OPERATION_CONFLICT:
-            return GroupOffset(has_owner=True)
-        stored = machine.positions.get(subscription_id)
-        epoch = stored.mark.epoch if stored and stored.mark else 0
-        if result.reason is Reason.STALE_GENERATION and epoch > request.epoch:
-            return GroupOffset(epoch=epoch)
-        raise of_reply(result)
+        if isinstance(result, CommandRefused):
+            return _response_to_refusal(machine, request, result)
+        return GroupOffset(epoch=request.epoch)
+
+    def _required_version(self, request: GroupOffsetRequest) -> int:
+        """Returns the version that the partition's state machine needs for this write."""
+        if version := accounts_version(self._catalog):
+            return version
+        if request.HasField("leader_epoch"):
+            return features.COMMITTED_EPOCHS
+        return features.TRANSACTIONS if request.transaction else features.GROUPS
+
+
+def _response_to_refusal(
+    machine: PartitionMachine, request: GroupOffsetRequest, refusal: CommandRefused
+) -> GroupOffset:
+    """Reports the two refusals that the coordinator handles, and raises any other.
+
+    The response has `has_owner` if a native consumer reads the partition. It has a higher epoch
+    than the request if the position was committed with that epoch.
+    """
+    if refusal.reason is Reason.OPERATION_CONFLICT:
+        return GroupOffset(has_owner=True)
+    stored = machine.positions.get(request.subscription_id)
+    stored_epoch = stored.mark.epoch if stored and stored.mark else 0
+    if refusal.reason is Reason.STALE_GENERATION and stored_epoch > request.epoch:
+        return GroupOffset(epoch=stored_epoch)
+    raise of_reply(refusal)
 
 
 def kind_of(group_type: GroupType) -> SubscriptionKind:
@@ -162,12 +200,15 @@ def kind_of(group_type: GroupType) -> SubscriptionKind:
 
 
 def find_subscription(
-    catalog: TopicTables, key: str, name: str, kind: SubscriptionKind = SubscriptionKind.STREAM
+    catalog: TopicTables,
+    group_key: str,
+    topic_name: str,
+    kind: SubscriptionKind = SubscriptionKind.STREAM,
 ) -> tuple[Topic, Subscription] | None:
     """Returns a topic and the group's subscription on it, if this node knows one of this kind."""
-    topic = catalog.topic_by_name(name)
-    row = topic and catalog.subscription_by_name(topic.number, key)
-    return (topic, row) if topic and row and row.kind is kind else None
+    topic = catalog.topic_by_name(topic_name)
+    subscription = topic and catalog.subscription_by_name(topic.number, group_key)
+    return (topic, subscription) if topic and subscription and subscription.kind is kind else None
 
 
 async def _propose_commit(
@@ -188,14 +229,14 @@ def leader_epoch_of(message: GroupOffset | GroupOffsetRequest) -> int:
     return message.leader_epoch if message.HasField("leader_epoch") else NO_LEADER_EPOCH
 
 
-def used_by_others(key: str, name: str) -> GroupRefused:
-    text = f"subscription {key} of {name} is a queue, or native consumers are using it"
+def used_by_others(group_key: str, topic_name: str) -> GroupRefused:
+    text = f"subscription {group_key} of {topic_name} is a queue, or native consumers are using it"
     return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
 
 
-def is_automatic(row: Subscription) -> bool:
+def is_automatic(subscription: Subscription) -> bool:
     """Returns whether a subscription has the settings with which a group creates it."""
-    return row.settings == GROUP_SETTINGS
+    return subscription.settings == GROUP_SETTINGS
 
 
 def has_owner(offsets: Offsets) -> bool:
@@ -219,7 +260,9 @@ def is_unused(offsets: Offsets) -> bool:
 
 
 def _offset_of(local: LocalReplica, subscription_id: str) -> GroupOffset:
-    if (queue := local.store.machine.queues.get(subscription_id)) is not None:  # of a share group
+    queue = local.store.machine.queues.get(subscription_id)
+    if queue is not None:
+        # A share group has a queue instead of a position. Its offset is the first unsettled one.
         is_used = bool(queue.sessions)
         is_staged = queue.prepared.records > 0
         return GroupOffset(offset=queue.settled.floor, has_owner=is_used, is_staged=is_staged)

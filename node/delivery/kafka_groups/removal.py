@@ -1,4 +1,9 @@
-"""Deletes groups and offsets, on request and after a group has been abandoned."""
+"""Deletes Kafka groups and their offsets, on request and after a group has been abandoned.
+
+A group has one subscription per topic: a stream that stores its offsets, or a queue if it is a
+share group. Before a subscription is deleted, `term.store.confirm` checks that no other node has
+become the coordinator, where the group could have members again.
+"""
 
 from __future__ import annotations
 
@@ -50,17 +55,18 @@ class GroupRemoval:
     async def delete_queues(
         self, term: CoordinatorTerm, group: HostedGroup, topics: Sequence[str]
     ) -> list[str]:
-        """Deletes queues of a share group with their backlogs, and returns the topics of those."""
+        """Deletes a share group's queues with their backlogs. Returns the topics that had one."""
         if group.group_type is not GroupType.SHARE:
             raise GroupRefused(GroupError.GROUP_ID_NOT_FOUND, "there is no such share group")
         _require_empty(group)
         with exclusively(group):
-            own = group.topics.intersection(topics)
-            return await self._delete_subscriptions(term, group, own, Deadline(STEP_S))
+            group_topics = group.topics.intersection(topics)
+            return await self._delete_subscriptions(term, group, group_topics, Deadline(STEP_S))
 
     async def _delete_subscriptions(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str], deadline: Deadline
     ) -> list[str]:
+        """Returns the topics whose subscription was deleted. Deletes none if any is in use."""
         subscribed = self._subscriptions(group, topics)
         offsets = await ask_each(
             subscribed, lambda pair: self._offsets.read_all(*pair, Deadline(_PROBE_TIMEOUT_S))
@@ -70,8 +76,10 @@ class GroupRemoval:
         if any(map(is_staged, offsets)):
             raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
         await term.store.confirm(deadline)
-        rows = [row for _, row in subscribed]
-        await ask_each(rows, lambda row: self._offsets.delete(row, deadline))
+        subscriptions = [subscription for _, subscription in subscribed]
+        await ask_each(
+            subscriptions, lambda subscription: self._offsets.delete(subscription, deadline)
+        )
         return [topic.name for topic, _ in subscribed]
 
     async def delete_offsets(
@@ -91,7 +99,7 @@ class GroupRemoval:
             if topic_name in active:
                 failures.setdefault(name, GroupRefused(GroupError.GROUP_SUBSCRIBED_TO_TOPIC))
             elif name not in failures and self._offsets.find(group.key, topic_name):
-                cleared[name] = CommittedOffset()
+                cleared[name] = CommittedOffset()  # Committing "no offset" deletes the stored one.
         write_failures = await self._commits.write(term, group, cleared)
         for name, failure in write_failures.items():
             if isinstance(failure, GroupRefused) and failure.error is GroupError.UNKNOWN_MEMBER_ID:
@@ -103,14 +111,14 @@ class GroupRemoval:
         return failures
 
     async def clean_up(self, term: CoordinatorTerm, group: HostedGroup) -> None:
-        """Deletes an empty group's subscriptions without offsets, and the group if that is all.
+        """Deletes an empty group's subscriptions without offsets, and the group if none is left.
 
         A share group keeps even an empty queue, because a new one would skip the records that
         arrived in between, or deliver settled ones again."""
         if group.group_type is not GroupType.SHARE:
             await self._delete_unused(term, group, group.topics)
-        is_needed = any(map(group.is_kept, group.topics))
-        if not is_needed and group.machine.is_idle and group.users == 1:
+        has_subscriptions = any(map(group.is_kept, group.topics))
+        if not has_subscriptions and group.machine.is_idle and not _has_other_users(group):
             with exclusively(group):
                 await group.delete(Deadline(STEP_S))
 
@@ -119,25 +127,33 @@ class GroupRemoval:
     ) -> None:
         """Deletes the subscriptions without offsets, except those that an operator has set up.
         It deletes nothing while another request to the group is running."""
-        for topic, row in self._subscriptions(group, topics):
-            if not is_automatic(row):
+        for topic, subscription in self._subscriptions(group, topics):
+            if not is_automatic(subscription):
                 continue
-            if not is_unused(await self._offsets.read_all(topic, row, Deadline(_PROBE_TIMEOUT_S))):
+            if not is_unused(
+                await self._offsets.read_all(topic, subscription, Deadline(_PROBE_TIMEOUT_S))
+            ):
                 continue
-            if group.users > 1 or topic.name in group.machine.active_topics():
+            if _has_other_users(group) or topic.name in group.machine.active_topics():
                 continue
             with exclusively(group):
                 deadline = Deadline(STEP_S)
                 # A commit may have begun and ended during the first read.
-                if is_unused(await self._offsets.read_all(topic, row, deadline)):
+                if is_unused(await self._offsets.read_all(topic, subscription, deadline)):
                     await term.store.confirm(deadline)
-                    await self._offsets.delete(row, deadline)
+                    await self._offsets.delete(subscription, deadline)
 
     def _subscriptions(
         self, group: HostedGroup, topics: set[str]
     ) -> list[tuple[Topic, Subscription]]:
         kind = kind_of(group.group_type)
-        return list(filter(None, (self._offsets.find(group.key, n, kind) for n in sorted(topics))))
+        lookups = (self._offsets.find(group.key, topic_name, kind) for topic_name in sorted(topics))
+        return [pair for pair in lookups if pair is not None]
+
+
+def _has_other_users(group: HostedGroup) -> bool:
+    """Returns whether another request or a background save is running. The caller is a user too."""
+    return group.users > 1
 
 
 def _require_empty(group: HostedGroup) -> None:
@@ -150,7 +166,7 @@ def _require_empty(group: HostedGroup) -> None:
 @contextmanager
 def exclusively(group: HostedGroup) -> Iterator[None]:
     """Reserves the group for the calling request. Other requests are told to retry."""
-    if group.users > 1:
+    if _has_other_users(group):
         raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
     group.is_deleting = True
     try:

@@ -1,5 +1,9 @@
-"""Maps a share group and a topic to a queue subscription. `key` is the escaped name of a group,
-and `name` the full name of a topic."""
+"""Gives a Kafka share group one queue subscription on each topic that it reads.
+
+The subscription's name is `group_key`, the escaped name of the group, and its settings follow from
+the group's configs. `ShareQueues` writes it to the catalog. `ShareTopics` has that done when a
+member subscribes, and then opens the queue in each partition.
+"""
 
 from __future__ import annotations
 
@@ -91,76 +95,85 @@ class ShareQueues:
             text = "share groups need all nodes of the cluster to be upgraded"
             raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
 
-    async def ensure(self, key: str, name: str, deadline: Deadline) -> tuple[Topic, Subscription]:
+    async def ensure(
+        self, group_key: str, topic_name: str, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
         """Creates the queue if it is missing. Raises GroupRefused if a stream has its name."""
-        topic = self._access.topic_here(name, None)
-        if self._catalog.subscription_by_name(topic.number, key) is None:
-            await self._create(key, topic, deadline)
-        if (found := self._find(key, name)) is None:
-            text = f"subscription {key} of {name} is a stream, and a share group needs a queue"
+        topic = self._access.topic_here(topic_name, None)
+        if self._catalog.subscription_by_name(topic.number, group_key) is None:
+            await self._create(group_key, topic, deadline)
+        if (found := self._find(group_key, topic_name)) is None:
+            text = (
+                f"subscription {group_key} of {topic_name} is a stream, "
+                "and a share group needs a queue"
+            )
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
         return found
 
     async def configure(
-        self, key: str, name: str, configs: Collection[str], deadline: Deadline
+        self, group_key: str, topic_name: str, configs: Collection[str], deadline: Deadline
     ) -> None:
         """Gives the queue, if there is one, the present values of these group configs."""
 
-        def make() -> t.AlterSubscription:
-            if (found := self._find(key, name)) is None:
-                raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{name} has no queue {key}")
-            config = self._config(key, name)
-            request = admin.AlterSubscriptionRequest(topic=name, config=config)
-            request.update_mask.paths.extend(QUEUE_CONFIGS[one] for one in configs)
+        def build_command() -> t.AlterSubscription:
+            if (found := self._find(group_key, topic_name)) is None:
+                raise RequestRefused(
+                    "SUBSCRIPTION_NOT_FOUND", f"{topic_name} has no queue {group_key}"
+                )
+            config = self._config(group_key, topic_name)
+            request = admin.AlterSubscriptionRequest(topic=topic_name, config=config)
+            request.update_mask.paths.extend(QUEUE_CONFIGS[config_name] for config_name in configs)
             _, subscription = found
             return self._subscriptions.alter_command(subscription.subscription_id, request)
 
         with ignoring("SUBSCRIPTION_NOT_FOUND"):
-            await self._access.command(make, t.SubscriptionAltered, deadline)
+            await self._access.command(build_command, t.SubscriptionAltered, deadline)
 
-    async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
-        attempted: list[GroupSettings] = []  # `make` runs again for each retry.
+    async def _create(self, group_key: str, topic: Topic, deadline: Deadline) -> None:
+        # The settings of each attempt, since a retry builds the command again.
+        attempted: list[GroupSettings] = []
 
-        def make() -> t.CreateSubscription:
-            settings = group_settings(self._catalog, key)
+        def build_command() -> t.CreateSubscription:
+            settings = group_settings(self._catalog, group_key)
             attempted.append(settings)
             return t.CreateSubscription(
                 topic_id=topic.topic_id,
-                name=key,
+                name=group_key,
                 kind=SubscriptionKind.QUEUE,
-                settings=subscription_settings.stored(self._config(key, topic.name)),
-                start=self._start(settings.share_auto_offset_reset).SerializeToString(),
+                settings=subscription_settings.stored(self._config(group_key, topic.name)),
+                start=self._start_position(settings.share_auto_offset_reset).SerializeToString(),
             )
 
         with ignoring("ALREADY_EXISTS"):
-            await self._access.command(make, t.SubscriptionCreated, deadline)
-            logger.info("created subscription %s of %s for a share group", key, topic.name)
+            await self._access.command(build_command, t.SubscriptionCreated, deadline)
+            logger.info("created subscription %s of %s for a share group", group_key, topic.name)
             # A concurrent change of the configs may have found no queue to update.
-            if attempted[-1] != group_settings(self._catalog, key):
-                await self.configure(key, topic.name, QUEUE_CONFIGS, deadline)
+            if attempted[-1] != group_settings(self._catalog, group_key):
+                await self.configure(group_key, topic.name, QUEUE_CONFIGS, deadline)
 
-    def _config(self, key: str, name: str) -> admin.SubscriptionConfig:
+    def _config(self, group_key: str, topic_name: str) -> admin.SubscriptionConfig:
         """Returns the queue's config, without a dead-letter topic that is not permitted.
 
         Refusing the queue instead would let anybody block a group by configuring its name first.
         """
-        config = queue_config(group_settings(self._catalog, key), name)
+        config = queue_config(group_settings(self._catalog, group_key), topic_name)
         if config.dead_letter_topic:
             try:
-                self._admit_target(key, name)
+                self._admit_target(group_key, topic_name)
             except RequestRefused as refused:
                 text = "the dead-letter topic of share group %s does not apply to %s: %s"
-                logger.warning(text, key, name, refused)
+                logger.warning(text, group_key, topic_name, refused)
                 config.ClearField("dead_letter_topic")
         return config
 
-    def _start(self, strategy: str) -> StartPosition:
+    def _start_position(self, strategy: str) -> StartPosition:
+        """Returns where a new queue starts, given the value of `share.auto.offset.reset`."""
         if (age_ms := reset_age_ms(strategy)) is not None:
             return StartPosition(time_ms=max(0, self._wall_ms() - age_ms))
         return StartPosition(earliest={}) if strategy == "earliest" else StartPosition(latest={})
 
 
-def queue_config(settings: GroupSettings, name: str) -> admin.SubscriptionConfig:
+def queue_config(settings: GroupSettings, topic_name: str) -> admin.SubscriptionConfig:
     """As in Kafka, every delivery counts, and a released record is available at once."""
     config = admin.SubscriptionConfig(
         kind=admin.SUBSCRIPTION_KIND_QUEUE,
@@ -171,7 +184,7 @@ def queue_config(settings: GroupSettings, name: str) -> admin.SubscriptionConfig
         retry_delay_ms=0,
     )
     # A group that reads its own dead letters must not receive them forever.
-    if settings.errors_deadletterqueue_topic_name not in ("", name):
+    if settings.errors_deadletterqueue_topic_name not in ("", topic_name):
         config.dead_letter_topic = settings.errors_deadletterqueue_topic_name
     return config
 
@@ -188,35 +201,44 @@ class ShareTopics(TopicOpener):
     async def open(
         self, group: HostedGroup, topics: Sequence[str]
     ) -> tuple[dict[str, str], dict[str, Failure]]:
-        if new := [name for name in topics if self._lacks_subscription(group.key, name)]:
+        """Returns the subscription ids of the opened topics, and the failures of the others."""
+        new_topics = [name for name in topics if self._lacks_subscription(group.key, name)]
+        if new_topics:
+            # This raises if the group has another type.
+            group.machine_of(ShareGroupMachine, GroupError.GROUP_ID_NOT_FOUND)
             # The group's record comes first, so that changes of its configs and its deletion find
             # every queue, even if this coordinator stops here.
-            group.machine_of(ShareGroupMachine, GroupError.GROUP_ID_NOT_FOUND)
-            group.use(new)
+            group.use(new_topics)
             await group.save(Deadline(STEP_S))
         return await super().open(group, topics)
 
-    def _lacks_subscription(self, key: str, name: str) -> bool:
-        topic = self.catalog.topic_by_name(name)
-        return topic is not None and self.catalog.subscription_by_name(topic.number, key) is None
+    def _lacks_subscription(self, group_key: str, topic_name: str) -> bool:
+        topic = self.catalog.topic_by_name(topic_name)
+        return (
+            topic is not None and self.catalog.subscription_by_name(topic.number, group_key) is None
+        )
 
     async def _open_topic(self, key: str, name: str, deadline: Deadline) -> str:
-        topic, row = await self._queues.ensure(key, name, deadline)
-        if row.subscription_id in self._incomplete:
-            return row.subscription_id
+        """Returns the queue's id. Partitions that do not answer are retried in the background."""
+        topic, subscription = await self._queues.ensure(key, name, deadline)
+        if subscription.subscription_id in self._incomplete:
+            return subscription.subscription_id
         try:
-            await self._queues.begin(topic, row, Deadline(_PROBE_TIMEOUT_S))
+            await self._queues.begin(topic, subscription, Deadline(_PROBE_TIMEOUT_S))
         except RequestRefused:
             with suppress(TaskGroupClosing):
-                self._tasks.start(self._complete(topic, row), name="open a share group's queue")
-                self._incomplete.add(row.subscription_id)
-        return row.subscription_id
+                self._tasks.start(
+                    self._open_remaining_partitions(topic, subscription),
+                    name="open a share group's queue",
+                )
+                self._incomplete.add(subscription.subscription_id)
+        return subscription.subscription_id
 
-    async def _complete(self, topic: Topic, row: Subscription) -> None:
+    async def _open_remaining_partitions(self, topic: Topic, subscription: Subscription) -> None:
         """Retries until every partition has the queue, or the subscription is deleted."""
         async for _ in every(RETRY_S):
             with suppress(RequestRefused):
-                if self.catalog.subscription_by_id(row.subscription_id) is not None:
-                    await self._queues.begin(topic, row, Deadline(HOLD_S))
+                if self.catalog.subscription_by_id(subscription.subscription_id) is not None:
+                    await self._queues.begin(topic, subscription, Deadline(HOLD_S))
                 break
-        self._incomplete.discard(row.subscription_id)
+        self._incomplete.discard(subscription.subscription_id)

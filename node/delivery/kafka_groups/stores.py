@@ -1,8 +1,12 @@
 """Stores the members of Kafka groups for one term of a coordinator, and fences earlier terms.
 
-Members are normally rows of an internal partition (`GroupRowStore`). Until those partitions exist,
-they are part of each group's catalog object (`ControllerStore`). A coordinator usually leads its
-partition, but acts through the leader if that has no Kafka port.
+Groups are divided among *shards*, the partitions of an internal topic. A *term* is the period in
+which one node coordinates a shard, and its *epoch* is the number that the shard issues for it. The
+shard ignores changes with an earlier epoch. A group's `key` is its escaped name.
+
+Members are normally rows of their shard (`GroupRowStore`). Until the topic exists, they are part of
+each group's catalog object (`ControllerStore`). A coordinator is usually its shard's Raft leader.
+If the leader has no Kafka port, another node coordinates, and reads and writes through it.
 """
 
 from __future__ import annotations
@@ -36,10 +40,12 @@ from node.v1.group_rows_pb2 import GroupRow, GroupRows, GroupRowsChange, ReadGro
 from node.v1.groups_pb2 import GroupRecord
 from quorumq.channel import Q
 
-_WRITE_S = 5.0
-_STEPS_PER_WRITE = 512  # A save has two steps.
+_WRITE_TIMEOUT_S = 5.0
+_STEPS_PER_WRITE = 512  # Each `put` gives the writer two steps: its rows, and its wait for them.
+# This row has a group's record without the members. Each member has a row with a higher number.
+_HEADER_ROW = 0
 
-_NOT_LED = (NotLeader, ProposalLost, ProposalOutcomeUnknown, Throttled, Transferring)
+_LEADERSHIP_ERRORS = (NotLeader, ProposalLost, ProposalOutcomeUnknown, Throttled, Transferring)
 
 
 class GroupStore(ABC):
@@ -82,7 +88,7 @@ class GroupStore(ABC):
 
 class ControllerStore(GroupStore):
     """The store of a term that lasts while this node leads the controller and the internal topic
-    does not exist. Creating the topic ends this term before any term of a partition begins."""
+    does not exist. Creating the topic ends this term before any term of a shard begins."""
 
     def __init__(self, controller: Group, catalog: TopicTables) -> None:
         self.epoch = controller.term
@@ -104,7 +110,7 @@ class ControllerStore(GroupStore):
 
 
 class GroupRowStore(GroupStore):
-    """Keeps a copy of a partition's rows, and writes those that differ from it.
+    """Keeps a copy of a shard's rows, and writes those that differ from it.
 
     A write that fails ends the term, because the copy may then be wrong. The next term, which can
     be on the same node, reads the rows again.
@@ -116,22 +122,29 @@ class GroupRowStore(GroupStore):
         self._partitions = partitions
         self._router = partitions.router
         self._shard = shard
-        # The store lasts only while the partition keeps this leader.
+        # The store lasts only while the shard keeps this leader.
         self._leadership = self._router.leadership(shard)
         self._raft_term = self._router.elected_term(shard)  # 0 if another node leads
         self.is_remote = not self._raft_term
-        # Row 0 of a group is its record without members. Each member has one further row.
-        self._rows: dict[str, dict[int, bytes]] = {}
-        self._numbers: dict[str, dict[str, int]] = {}  # row numbers, by key and member id
+        self._rows: dict[str, dict[int, bytes]] = {}  # by group key and row number
+        self._row_numbers: dict[str, dict[str, int]] = {}  # by group key and member id
         self._writer = FencedRowWriter(self._send, tasks, steps_max=_STEPS_PER_WRITE)
         partitions.stores[shard] = self
 
     async def begin(self, deadline: Deadline) -> None:
         """Fences the earlier terms, and then reads what they have saved."""
-        # A change without an epoch asks for a new one. The answer is 0 if the leader refuses.
-        self.epoch = self._writer.term = await self._change(GroupRowsChange(), deadline)
+        self.epoch = self._writer.term = await self._acquire_epoch(deadline)
+        if not self.epoch:
+            raise GroupRefused(GroupError.NOT_COORDINATOR)
+        await self._load_rows(deadline)
+
+    async def _acquire_epoch(self, deadline: Deadline) -> int:
+        """Asks for a new epoch by a change that has none. Returns 0 if the leader refuses."""
+        return await self._change(GroupRowsChange(), deadline)
+
+    async def _load_rows(self, deadline: Deadline) -> None:
         request = ReadGroupRows(after="")
-        while self.epoch:
+        while True:
             page = await self._read(request, deadline)
             for row in page.rows:
                 self._rows.setdefault(row.key, {})[row.number] = row.value
@@ -139,7 +152,6 @@ class GroupRowStore(GroupStore):
                 return
             request.after = page.rows[-1].key
             await asyncio.sleep(0)
-        raise GroupRefused(GroupError.NOT_COORDINATOR)
 
     @property
     def is_current(self) -> bool:
@@ -150,39 +162,34 @@ class GroupRowStore(GroupStore):
         return self._router.elected_term(self._shard) == self._raft_term
 
     async def confirm(self, deadline: Deadline) -> None:
-        await self._read(ReadGroupRows(), deadline)
+        epoch_only = ReadGroupRows()  # Without `after`, the leader returns no rows.
+        await self._read(epoch_only, deadline)
 
     @property
     def keys(self) -> Collection[str]:
         return self._rows.keys()
 
     def record(self, key: str) -> GroupRecord | None:
+        """Decodes a group, and remembers its members' row numbers for the next `put`."""
         if (rows := self._rows.get(key)) is None:
             return None
         record = record_of_rows(rows)
-        ids = (member.member_id for member in record.members)
-        self._numbers[key] = dict(zip(ids, sorted(rows)[1:], strict=True))
+        member_ids = (member.member_id for member in record.members)
+        _header, *member_rows = sorted(rows)
+        self._row_numbers[key] = dict(zip(member_ids, member_rows, strict=True))
         return record
 
     async def put(self, key: str, record: GroupRecord | None) -> None:
         self.check()
         old = self._rows.pop(key, {})
-        numbers = self._numbers.pop(key, {})
+        old_numbers = self._row_numbers.pop(key, {})
         new: dict[int, bytes] = {}
         if record is not None:
+            last_number = max(old, default=_HEADER_ROW)
+            new, self._row_numbers[key] = _encode_rows(record, old_numbers, last_number)
             self._rows[key] = new
-            self._numbers[key] = {}
-            last_number = max(old, default=0)
-            for member in record.members:
-                number = numbers.get(member.member_id)
-                if not number:
-                    last_number += 1
-                    number = last_number
-                self._numbers[key][member.member_id] = number
-                new[number] = member.SerializeToString(deterministic=True)
-            head = {f.name: value for f, value in record.ListFields() if f.name != "members"}
-            new[0] = GroupRecord(**head).SerializeToString(deterministic=True)
         changed = [number for number in sorted(old | new) if old.get(number) != new.get(number)]
+        # A row without a value is deleted.
         self._writer.add([GroupRow(key=key, number=n, value=new.get(n)) for n in changed])
         # Even without rows it must wait, since the caller of an earlier save may have given up.
         with suppress(NotLeader):
@@ -190,18 +197,20 @@ class GroupRowStore(GroupStore):
         self.check()
 
     async def _send(self, change: GroupRowsChange) -> int:
+        """Sends a change for the writer, which expects every failure as NotLeader."""
         try:
             self.check()
-            return await self._change(change, Deadline(_WRITE_S))
+            return await self._change(change, Deadline(_WRITE_TIMEOUT_S))
         except GroupRefused as refused:
             raise NotLeader(str(refused)) from refused
 
     async def _change(self, change: GroupRowsChange, deadline: Deadline) -> int:
+        """Replicates a change, and returns the shard's latest epoch."""
         change.node_id = self._router.node_id
         return (await self._ask(self._partitions.change, change, deadline)).epoch
 
     async def _read(self, request: ReadGroupRows, deadline: Deadline) -> GroupRows:
-        """Returns a page of rows, or ends the term if the partition has a later epoch."""
+        """Returns a page of rows, or ends the term if the shard has a later epoch."""
         page = await self._ask(self._partitions.read, request, deadline)
         if page.epoch != self.epoch:
             self._has_ended = True
@@ -211,6 +220,7 @@ class GroupRowStore(GroupStore):
     async def _ask(
         self, operation: PartitionOperation[Q, GroupRows], request: Q, deadline: Deadline
     ) -> GroupRows:
+        """Runs an operation at the shard's leader. A failure raises NOT_COORDINATOR."""
         try:
             if self.is_remote:
                 return await self._router.ask(self._shard, operation, request, deadline)
@@ -218,9 +228,31 @@ class GroupRowStore(GroupStore):
             if self.is_current and (local := self._router.led_here(self._shard)) is not None:
                 async with asyncio.timeout_at(deadline.at):
                     return await operation.run(local, request)
-        except (RequestRefused, TimeoutError, *_NOT_LED) as error:
+        except (RequestRefused, TimeoutError, *_LEADERSHIP_ERRORS) as error:
             raise GroupRefused(GroupError.NOT_COORDINATOR, str(error)) from error
         raise GroupRefused(GroupError.NOT_COORDINATOR)
+
+
+def _encode_rows(
+    record: GroupRecord, old_numbers: dict[str, int], last_number: int
+) -> tuple[dict[int, bytes], dict[str, int]]:
+    """Returns a group's rows by number, and the row numbers by member id.
+
+    A member keeps its number, so that its row is written only if it has changed. New members get
+    the numbers after `last_number`.
+    """
+    rows: dict[int, bytes] = {}
+    numbers: dict[str, int] = {}
+    for member in record.members:
+        number = old_numbers.get(member.member_id)
+        if not number:
+            last_number += 1
+            number = last_number
+        numbers[member.member_id] = number
+        rows[number] = member.SerializeToString(deterministic=True)
+    header = {field.name: value for field, value in record.ListFields() if field.name != "members"}
+    rows[_HEADER_ROW] = GroupRecord(**header).SerializeToString(deterministic=True)
+    return rows, numbers
 
 
 class GroupPartitions:
@@ -240,8 +272,10 @@ class GroupPartitions:
             store.end()
 
     async def _change_here(self, local: LocalReplica, change: GroupRowsChange) -> GroupRows:
-        # Nodes may disagree about who is reachable, and must not take a partition from each other.
-        if not change.epoch and change.node_id != self._locator.node_at(local.group_id):
+        asks_for_epoch = not change.epoch
+        # Nodes may disagree about who is reachable, and must not take a shard from each other. Only
+        # the node that this leader regards as the coordinator gets an epoch.
+        if asks_for_epoch and change.node_id != self._locator.node_at(local.group_id):
             return GroupRows()
         await self.router.ensure_machine_version(local, features.GROUP_COORDINATORS)
         return GroupRows(epoch=await propose_rows(local, change))

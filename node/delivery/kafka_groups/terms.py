@@ -59,11 +59,16 @@ _EXPIRED_BYTES_PER_US = 40  # the estimated speed at which expired members are r
 _MACHINES = {cls.group_type: cls for cls in (GroupMachine, ConsumerGroupMachine, ShareGroupMachine)}
 
 _TICK_S = 0.1
+_SEQUENCE_BITS_PER_MS = 16  # A term's sequence numbers begin at its wall time, shifted by this.
 
 
 @dataclass(eq=False, repr=False)
 class CoordinatorTerm:
     """Loads groups on demand, runs their timeouts, and ends with its `store`.
+
+    A group is *hosted*, or in memory, from `open` or `load` until it has no users, members or
+    unsaved changes. Its `users` are the running requests and background saves, and its `machine`
+    holds its members.
 
     `now_ms` is the clock of the members' timeouts. It advances only while there are groups, and not
     while the process is stalled. Offset commits are ordered by `epoch` and `next_sequence`.
@@ -83,8 +88,8 @@ class CoordinatorTerm:
         self.used_bytes = 0
         self.is_loaded = False  # whether every group with members has been opened
         self._groups: dict[str, HostedGroup] = {}
-        self._loads = asyncio.Lock()
-        self._loading: str | None = None  # the key of the group that holds that lock
+        self._load_lock = asyncio.Lock()
+        self._loading_key: str | None = None  # the key of the group that holds that lock
 
     def next_sequence(self) -> int:
         self._sequence += 1
@@ -94,27 +99,29 @@ class CoordinatorTerm:
         """Loads a saved group in steps. Call it before `open`, which would load without a pause."""
         if key in self._groups or key not in self.store.keys:
             return
-        async with self._loads:
+        async with self._load_lock:
             if not self.store.is_current or key in self._groups:
                 return
             if record := self.store.record(key):
-                self._loading = key
+                self._loading_key = key
                 try:
                     machine = await in_turns(loading_steps(record, self.now_ms))
                 finally:
-                    self._loading = None
-                self._release(self._host(key, record, machine))
+                    self._loading_key = None
+                group = self._host(key, record, machine)
+                self._drop_if_unused(group)
 
     @contextmanager
     def open(self, key: str, name: str = "") -> Iterator[HostedGroup]:
         """Keeps a group in memory, even one that does not exist yet."""
         self.store.check()
-        if key == self._loading:
+        if key == self._loading_key:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         if (group := self._groups.get(key)) is None:
             saved = self.store.record(key) or stored_group(self._objects.catalog, key)
             record = saved or GroupRecord(name=name)
-            group = self._host(key, record, completed(loading_steps(record, self.now_ms)))
+            machine = completed(loading_steps(record, self.now_ms))
+            group = self._host(key, record, machine)
         if group.is_deleting:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         group.name = group.name or name
@@ -123,7 +130,7 @@ class CoordinatorTerm:
             yield group
         finally:
             group.users -= 1
-            self._release(group)
+            self._drop_if_unused(group)
 
     def hosted(self) -> list[HostedGroup]:
         """Returns the groups that are in memory."""
@@ -140,13 +147,14 @@ class CoordinatorTerm:
         group.counted_bytes = size
 
     async def tick(self, elapsed_ms: int, pace: WorkPace) -> None:
+        """Expires members, and saves the changes that no running request is going to save."""
         self.now_ms += elapsed_ms
         for group in self.hosted():
             if group.machine.due_ms <= self.now_ms:
                 await self._expire(group, pace)
             needs_save = not group.is_saved and not group.users and group.exists
-            if needs_save and self._hosts(group):
-                group.users += 1
+            if needs_save and self._is_still_hosted(group):
+                group.users += 1  # until the task ends
                 self._tasks.start(self._save(group), name="save group")
 
     def end(self) -> None:
@@ -155,29 +163,31 @@ class CoordinatorTerm:
             group.machine.refuse_waiting(GroupError.NOT_COORDINATOR, self.now_ms)
 
     def _host(self, key: str, record: GroupRecord, machine: Machine) -> HostedGroup:
-        kept = partial(self._offsets.is_kept, key)
-        group = HostedGroup(key, record, machine, self._objects, self.store, is_kept=kept)
+        has_subscription = partial(self._offsets.is_kept, key)
+        group = HostedGroup(
+            key, record, machine, self._objects, self.store, is_kept=has_subscription
+        )
         self._groups[key] = group
         self.count(group)
         return group
 
-    def _hosts(self, group: HostedGroup) -> bool:
+    def _is_still_hosted(self, group: HostedGroup) -> bool:
         """Returns False if the group was dropped, or the term ended, during an await."""
         return self._groups.get(group.key) is group and self.store.is_current
 
     async def _expire(self, group: HostedGroup, pace: WorkPace) -> None:
         """Removes timed-out members, with pauses: after a failover, all may expire in one tick."""
-        while group.machine.due_ms <= self.now_ms and self._hosts(group):
-            before = group.machine.size
+        while group.machine.due_ms <= self.now_ms and self._is_still_hosted(group):
+            bytes_before = group.machine.size
             group.machine.expire(self.now_ms)
             self.count(group)
-            self._release(group)
-            freed = before - group.machine.size
-            if freed <= 0:
+            self._drop_if_unused(group)
+            freed_bytes = bytes_before - group.machine.size
+            if freed_bytes <= 0:
                 return
-            await pace.spend(freed // _EXPIRED_BYTES_PER_US)
+            await pace.spend(freed_bytes // _EXPIRED_BYTES_PER_US)
 
-    def _release(self, group: HostedGroup) -> None:
+    def _drop_if_unused(self, group: HostedGroup) -> None:
         """Drops the group from memory if nothing needs it, and otherwise keeps the timer
         running."""
         is_unused = not group.users and group.machine.is_idle
@@ -195,14 +205,15 @@ class CoordinatorTerm:
             await asyncio.sleep(SLOW_RETRY_S)
         finally:
             group.users -= 1
-        self._release(group)
+        self._drop_if_unused(group)
 
 
 def loading_steps(record: GroupRecord, now_ms: int) -> Steps[Machine]:
-    machine = _MACHINES[GroupType(record.type)]
+    """Builds a group's machine in steps, between which the caller can let other tasks run."""
+    machine_type = _MACHINES[GroupType(record.type)]
     if record.members:
-        return (yield from machine.loading_steps(record, now_ms))
-    return machine(record, now_ms)
+        return (yield from machine_type.loading_steps(record, now_ms))
+    return machine_type(record, now_ms)
 
 
 @dataclass(eq=False, repr=False)
@@ -220,7 +231,7 @@ class CoordinatorTerms:
     def __post_init__(self) -> None:
         self._partitions = GroupPartitions(self._router, self._locator)
         self._terms: dict[int, CoordinatorTerm] = {}
-        self._beginning: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._begin_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._is_ticking = False
 
     def current(self) -> dict[int, CoordinatorTerm]:
@@ -243,7 +254,8 @@ class CoordinatorTerms:
             return self._add(shard, self._controller_store())
         deadline = Deadline(STEP_S)
         try:
-            async with asyncio.timeout_at(deadline.at), self._beginning[shard]:
+            async with asyncio.timeout_at(deadline.at), self._begin_locks[shard]:
+                # Another request may have begun the term while this one waited for the lock.
                 if (term := self.current().get(shard)) is not None:
                     return term
                 return self._add(shard, await self._partition_store(shard, deadline))
@@ -283,7 +295,7 @@ class CoordinatorTerms:
     def _add(self, shard: int, store: GroupStore) -> CoordinatorTerm:
         store.check()
         # A forced recovery can repeat an epoch, but must not repeat its sequences.
-        sequence = self._cluster.platform.clock.wall_ms() << 16
+        sequence = self._cluster.platform.clock.wall_ms() << _SEQUENCE_BITS_PER_MS
         term = self._terms[shard] = CoordinatorTerm(
             store, self._objects, self._offsets, self._tasks, sequence, self._room, self._wake
         )
@@ -299,6 +311,7 @@ class CoordinatorTerms:
                 self._tasks.start(self._tick(), name="group timeouts")
 
     async def _tick(self) -> None:
+        """Runs the timeouts of all terms, until none of them has a group in memory."""
         async for elapsed_ms in every(_TICK_S):
             terms = [term for term in self.current().values() if term.used_bytes]
             if not terms:

@@ -117,7 +117,7 @@ STEPS = {
     "creation": (CoordinatorPlacement, "create"),
     "term": (GroupRowStore, "begin"),
     "rows": (GroupRowStore, "put"),
-    "object": (HostedGroup, "_put_row"),
+    "object": (HostedGroup, "_put_object"),
 }
 
 
@@ -217,7 +217,7 @@ async def test_the_object_of_a_group_with_members_is_repaired_after_a_late_write
     await member.enter()
     coordinator = member.api._coordinator
     with (await coordinator.term_of("billing")).open("billing") as group:
-        await coordinator._objects.delete(lambda: group.row, Deadline(5))
+        await coordinator._objects.delete(lambda: group.catalog_object, Deadline(5))
     await member.stay(2)
     assert entry_of(cluster).active_topics == [TOPIC]
 
