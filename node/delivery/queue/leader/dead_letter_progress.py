@@ -4,7 +4,9 @@ The queue's next turn carries the progress of their mover (dead_letters/mover.py
 turn is one command of the queue's leader. A queue numbers its dead letters consecutively.
 
 A queue can lose its dead-letter exchange while dead letters still wait for it. The log therefore
-also records that exchange, so that they go there under any leader.
+also records that exchange, the *route*, so that they go there under any leader. The route is None
+if there never was one, *current* while its `end_number` is 0, and *former* after that. A former
+route applies only to the dead letters below its `end_number`.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 class DeadLetterProgress(LeaderPart):
     """Repeats the mover's progress in every turn until the state machine has removed those rows.
 
-    Waiters resume after a turn that leaves no moved dead letter behind, or when the leader ends.
+    `record_moved` stores the progress, `add_to` copies it to each turn, and `turn_ended` clears it
+    once it has been applied. The `waiters` resume then, or when the leader ends.
     """
 
     def __init__(self, context: QueueContext) -> None:
@@ -33,16 +36,15 @@ class DeadLetterProgress(LeaderPart):
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
         self._waiting: tuple[int, ...] = ()
-        self._arrival: asyncio.Event | None = None
+        self._arrival: asyncio.Event | None = None  # wakes `await_letter`
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
-        # A former route has an `end_number`, and applies only to the dead letters below it.
         self._route = self._queue.dead_letters.route
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue."""
         if self._queue.settled.floor >= below_offset:
-            return False
+            return False  # All of them are settled.
         scheduler = self._scheduler
         is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
         return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
@@ -53,7 +55,8 @@ class DeadLetterProgress(LeaderPart):
         if not self._has_ended:
             self._moved_below = first_number + ended.bit_length()
             self._discarded = _column(first_number, dropped)
-            self._waiting = _column(first_number, run_bits(0, ended.bit_length()) ^ ended)
+            not_ended = run_bits(0, ended.bit_length()) ^ ended
+            self._waiting = _column(first_number, not_ended)
             self._wake()
             await self._new_waiter()
 
@@ -84,22 +87,26 @@ class DeadLetterProgress(LeaderPart):
         """Returns a dead letter's exchange. If the queue has lost its target since, as after a
         policy's deletion, that is the former exchange."""
         settings = self._settings()
-        self._follow(settings)
+        self._update_route(settings)
         route = self._route
         if route is None or not route.end_number:
             return route
-        return route if number < route.end_number and not settings.dead_letter_topic else None
+        still_applies = number < route.end_number and not settings.dead_letter_topic
+        return route if still_applies else None
 
     def forget_former_route(self) -> None:
+        """Ends a former route at the lowest possible number, since 0 would make it current."""
         if self._route is not None and self._route.end_number:
             self._route = self._route._replace(end_number=1)
 
-    def _follow(self, settings: QueueSettings) -> None:
+    def _update_route(self, settings: QueueSettings) -> None:
         """Adopts the exchange of the settings. If they have none, the route ends at the next
         number."""
         rules = settings.rules
         if rules is not None and rules.dead_letter_exchange is not None:
-            if self._route != (rules.dead_letter_exchange, rules.dead_letter_routing_key, 0):
+            # A LetterRoute equals the tuple of its fields, which is cheaper to build in every turn.
+            current = rules.dead_letter_exchange, rules.dead_letter_routing_key, 0
+            if self._route != current:
                 self._route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
         elif self._route is not None and not self._route.end_number:
             self._route = self._route._replace(end_number=self._queue.next_dead_letter)
@@ -111,10 +118,12 @@ class DeadLetterProgress(LeaderPart):
         turn.discarded_letters = self._discarded
         turn.waiting_letters = self._waiting
         if settings.rules is not None or self._route is not None:
-            self._follow(settings)
+            self._update_route(settings)
         if self._route != queue.dead_letters.route:
-            is_needed = queue.dead_letters or queue.leased_records or turn.dropped or turn.evicted
-            if is_needed and queue.context.machine_version >= features.DEAD_LETTER_OUTCOMES:
+            may_have_letters = (
+                queue.dead_letters or queue.leased_records or turn.dropped or turn.evicted
+            )
+            if may_have_letters and queue.context.machine_version >= features.DEAD_LETTER_OUTCOMES:
                 turn.letter_route = self._route
 
     def turn_ended(self) -> None:

@@ -1,11 +1,22 @@
 """Applies settlements whose lease has ended to the rows that hold their records now.
 
-The leader replaces the ended lease by the current row before it proposes a turn. The state machine
-therefore needs no index by offset, and followers do no extra work.
+A settlement, such as an acknowledgement, is *late* if its records have returned to a waiting row or
+gone to another lease. Both are *rows*, and share one sequence of ids. The leader replaces the ended
+lease by the current row before it proposes a turn, its next command. The state machine therefore
+needs no index by offset, and followers do no extra work.
 
 A caller may also *reclaim* a record whose lease has expired, if nobody else holds it yet. The
 record gets a new lease, in a session that is named after the expired one. Any leader can therefore
-apply settlements with the old receipt to the new lease. settle_calls.py describes the columns.
+apply settlements with the old receipt to the new lease.
+
+A batch has *columns*, flat lists of integers in which each entry takes several values:
+
+    settled          lease id, first offset, count
+    returned         lease id, first offset, count, and two more values
+    extended         lease id, duration
+    extended_ranges  entry of `extended`, first offset, count
+
+`within(row, first, count)` returns one bit for each record of that range that the row holds.
 """
 
 from __future__ import annotations
@@ -27,7 +38,7 @@ from node.partition.queues.turn import (
     reclaim_session_id,
 )
 
-_BLOCK_OFFSETS = 64
+_BLOCK_OFFSETS = 64  # The index divides the offsets into blocks of this size.
 _STALE_MAX = 1_000  # indexed rows that no longer exist
 
 _DEAD_ROWS_KEPT = 1_024
@@ -65,7 +76,8 @@ class LateSettlements:
             if (row := queue.waiting.get(row_id)) is not None:
                 acknowledged[row_id] = acknowledged.get(row_id, 0) | within(row, first, count)
         range_counts = Counter(batch.extended_ranges[::3])
-        for entry, first, count in zip(*[iter(batch.extended_ranges)] * 3, strict=True):
+        ranges = iter(batch.extended_ranges)
+        for entry, first, count in zip(ranges, ranges, ranges, strict=True):
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
             # A former holder may ask for more time, but must not end another consumer's lease.
             if range_counts[entry] == 1 and lease_ms != EXPIRE_NOW:
@@ -74,13 +86,13 @@ class LateSettlements:
         return acknowledged
 
     def current_row(self, lease_id: int, first: int, count: int) -> int:
-        """Returns the newer row that holds the whole run, or else `lease_id`."""
+        """Returns the newer row that holds the whole range, or else `lease_id`."""
         lease = self._queue.leases.get(lease_id)
         if not lease_id or not count:
             return lease_id
         if lease is not None and within(lease, first, count):
             return lease_id
-        self._update()
+        self._update_index()
         candidates = self._blocks.get(first // _BLOCK_OFFSETS, {})
         for row_id in list(candidates):
             row = self._row(row_id)
@@ -93,7 +105,7 @@ class LateSettlements:
     def _row(self, row_id: int) -> Lease | Waiting | None:
         return self._queue.leases.get(row_id) or self._queue.waiting.get(row_id)
 
-    def _update(self) -> None:
+    def _update_index(self) -> None:
         """Indexes the new rows, or all of them if most of the index is stale."""
         queue = self._queue
         row_ids: Iterable[int] = range(self._indexed_below, queue.next_id)
@@ -104,6 +116,7 @@ class LateSettlements:
         self._indexed_below = queue.next_id
         for row_id in row_ids:
             row = self._row(row_id)
+            # A lease counts its own delivery, so any further one was by an earlier lease.
             own_deliveries = 1 if isinstance(row, Lease) else 0
             if row is not None and row.history.delivery_count > own_deliveries:
                 self._indexed_rows += 1
@@ -120,26 +133,35 @@ class LeaseReclaims:
         self._reader = reader
         self._late = late
         # Sessions that may hold reclaimed records. While there are none, a turn costs nothing here.
-        self._sessions = {one for one in queue.session_numbers if one.startswith(RECLAIM_PREFIX)}
-        self._dead: deque[DeadLetters] = deque(maxlen=_DEAD_ROWS_KEPT)
+        self._sessions = {
+            session_id
+            for session_id in queue.session_numbers
+            if session_id.startswith(RECLAIM_PREFIX)
+        }
+        self._expired_letters: deque[DeadLetters] = deque(maxlen=_DEAD_ROWS_KEPT)
 
     def note_dead_letters(self, row: DeadLetters) -> None:
         """Remembers expired records, which will soon look as if they had been acknowledged."""
         if row.reason == LEASE_EXPIRED:
-            self._dead.append(row)
+            self._expired_letters.append(row)
 
     def redirect(self, batch: SettlementBatch) -> None:
         """Replaces expired leases by those that hold their reclaimed records."""
         if not self._sessions:
             return
-        self._sessions = {one for one in self._sessions if one in self._queue.session_numbers}
+        self._sessions = {
+            session_id for session_id in self._sessions if session_id in self._queue.session_numbers
+        }
         for column, width in ((batch.settled, 3), (batch.returned, 5)):
             for at in range(0, len(column), width):
-                column[at] = self._holder(*column[at : at + 3])
+                lease_id, first, count = column[at : at + 3]
+                column[at] = self._reclaiming_lease(lease_id, first, count)
         for give_up in batch.given_up:
-            give_up.lease_id = self._holder(give_up.lease_id, give_up.first, give_up.count)
+            give_up.lease_id = self._reclaiming_lease(
+                give_up.lease_id, give_up.first, give_up.count
+            )
         for entry, offset in _single_offsets(batch).items():
-            batch.extended[2 * entry] = self._holder(batch.extended[2 * entry], offset, 1)
+            batch.extended[2 * entry] = self._reclaiming_lease(batch.extended[2 * entry], offset, 1)
 
     def find(self, batch: SettlementBatch) -> list[Reclaim]:
         """Returns the extensions that ask to reclaim a record that now waits or is a dead
@@ -152,20 +174,22 @@ class LeaseReclaims:
                 continue
             lease = self._queue.leases.get(lease_id)
             if lease is not None and within(lease, offset, 1):
-                continue
+                continue  # The lease has not expired.
             row_id = self._late.current_row(lease_id, offset, 1)
             row = self._queue.waiting.get(row_id)
             if row is not None and within(row, offset, 1) and lease_ms != EXPIRE_NOW:
                 reclaims.append(Reclaim(entry, lease_id, offset, row_id))
-            elif any(within(dead, offset, 1) for dead in self._dead):
-                reclaims.append(Reclaim(entry, lease_id, offset, 0))
+            elif any(within(dead, offset, 1) for dead in self._expired_letters):
+                reclaims.append(Reclaim(entry, lease_id, offset, row_id=0))  # a dead letter
         return reclaims
 
-    def column(self, found: Sequence[Reclaim], key_order: KeyOrderPolicy | None) -> tuple[int, ...]:
-        """Returns the turn's `reclaimed` column, without reclaims that would break a key's
-        order."""
+    def column(
+        self, reclaims: Sequence[Reclaim], key_order: KeyOrderPolicy | None
+    ) -> tuple[int, ...]:
+        """Returns the turn's `reclaimed` column: pairs of an entry of `extended` and a row id.
+        Reclaims that would break a key's order are left out."""
         column: list[int] = []
-        for reclaim in found:
+        for reclaim in reclaims:
             if key_order is None or not reclaim.row_id or self._keeps_order(reclaim, key_order):
                 column += (reclaim.entry, reclaim.row_id)
                 self._sessions.add(reclaim_session_id(reclaim.lease_id))
@@ -177,17 +201,20 @@ class LeaseReclaims:
             stored = self._reader.find(reclaim.offset)
             (key,) = self._reader.keys(stored, [reclaim.offset - stored.base_offset])
             holders = () if key is None else key_order.holders(key)
-            return holders is not None and all(
+            if holders is None:
+                return False  # Not all leases are indexed by key yet.
+            # The expiry created the waiting row, so a lease with a lower id is older than that.
+            return all(
                 lease_id < reclaim.row_id or self._is_reclaimed(lease_id) for lease_id in holders
             )
         return False
 
     def _is_reclaimed(self, lease_id: int) -> bool:
         if (lease := self._queue.leases.get(lease_id)) is None:
-            return False  # It is a prepared row.
+            return False  # The row belongs to an open transaction.
         return self._queue.sessions[lease.session].session_id in self._sessions
 
-    def _holder(self, lease_id: int, first: int, count: int) -> int:
+    def _reclaiming_lease(self, lease_id: int, first: int, count: int) -> int:
         """Returns the lease that has reclaimed this record, or else `lease_id`."""
         queue = self._queue
         if count != 1:  # Records are reclaimed one at a time.
@@ -202,5 +229,6 @@ class LeaseReclaims:
 def _single_offsets(batch: SettlementBatch) -> dict[int, int]:
     """Returns the offset of each entry of `extended` that names exactly one record."""
     range_counts = Counter(batch.extended_ranges[::3])
-    ranges = zip(*[iter(batch.extended_ranges)] * 3, strict=True)
+    numbers = iter(batch.extended_ranges)
+    ranges = zip(numbers, numbers, numbers, strict=True)
     return {entry: first for entry, first, count in ranges if count == range_counts[entry] == 1}

@@ -1,4 +1,9 @@
-"""Counts the consumers of a queue, and enforces exclusive use."""
+"""Counts the consumers of a queue on its leader, and enforces exclusive use.
+
+While a session has *exclusive use*, the consumers of other sessions are refused. A session is
+*attached* while its node is connected to this leader, and *recorded* once the log has given it a
+number. It is *present* while either is true.
+"""
 
 from __future__ import annotations
 
@@ -35,15 +40,19 @@ class ConsumerPresence:
         self._opening = opening
         self._queue = queue
         self._is_attached = is_attached
+        # The latest admitted report of each shared session. All tables here are by session id.
         self._shared = {
             queue.sessions[number].session_id: presence
             for number, presence in queue.presence.items()
         }
         self._takeovers = {key: None for key in self._shared if key.startswith(TAKEOVER_PREFIX)}
         self._unrecorded: dict[str, None] = {}  # sessions whose last report is not in the log yet
-        self._kept_until = 0.0  # the loop time until which exclusive use outlasts its session
+        self._exclusive_until = 0.0  # the loop time until which exclusive use outlasts its session
         self._on_recorded: dict[str, Callable[[], None]] = {}
-        self._exclusive_id = next((key for key, one in self._shared.items() if _excludes(one)), "")
+        exclusive_ids = (
+            key for key, presence in self._shared.items() if _has_exclusive_consumer(presence)
+        )
+        self._exclusive_id = next(exclusive_ids, "")
 
     @property
     def had_consumer(self) -> bool:
@@ -69,7 +78,7 @@ class ConsumerPresence:
     def exclusive_session_id(self) -> str:
         """Names the session that has exclusive use, and is empty if there is none."""
         is_gone = self._exclusive_id and not self._is_present(self._exclusive_id)
-        if is_gone and asyncio.get_running_loop().time() >= self._kept_until:
+        if is_gone and asyncio.get_running_loop().time() >= self._exclusive_until:
             self._exclusive_id = ""
         return self._exclusive_id
 
@@ -91,7 +100,7 @@ class ConsumerPresence:
         """Keeps other consumers out for a while if a command has ended the exclusive session."""
         session_id = self.exclusive_session_id
         if session_id and session_id not in self._queue.session_numbers:
-            self._kept_until = asyncio.get_running_loop().time() + _HANDOVER_S
+            self._exclusive_until = asyncio.get_running_loop().time() + _HANDOVER_S
 
     def is_consumer(self, number: int) -> bool:
         """Returns whether an open session may become the single active consumer."""
@@ -121,9 +130,10 @@ class ConsumerPresence:
             self._takeovers[session_id] = None
         self._unrecorded[session_id] = None
         self._on_recorded.pop(session_id, None)
-        if is_admitted and (_excludes(presence) or self._exclusive_id == session_id):
-            self._exclusive_id = session_id if _excludes(presence) else ""
-            self._kept_until = 0.0
+        if is_admitted and (_has_exclusive_consumer(presence) or self._exclusive_id == session_id):
+            # The session has gained, kept or given up exclusive use.
+            self._exclusive_id = session_id if _has_exclusive_consumer(presence) else ""
+            self._exclusive_until = 0.0
         return is_admitted
 
     def when_recorded(self, session_id: str, callback: Callable[[], None]) -> None:
@@ -132,8 +142,10 @@ class ConsumerPresence:
         self.notify_recorded()
 
     def notify_recorded(self) -> None:
+        """Runs the callbacks of recorded reports, and drops those of detached sessions."""
         for session_id in list(self._on_recorded):
-            recorded = self._queue.presence.get(self._queue.session_numbers.get(session_id, 0))
+            number = self._queue.session_numbers.get(session_id, 0)  # No session has the number 0.
+            recorded = self._queue.presence.get(number)
             if not self._is_attached(session_id):
                 del self._on_recorded[session_id]
             elif recorded == self._shared.get(session_id):
@@ -141,7 +153,10 @@ class ConsumerPresence:
                 callback()
 
     def unrecorded(self) -> tuple[int, ...]:
-        """Returns the `presence` column of the next turn."""
+        """Returns the reports that the next log entry must record, and forgets the obsolete ones.
+
+        Each takes three integers: the session's number, its consumers, and 1 if it is exclusive.
+        """
         column: list[int] = []
         for session_id in list(self._unrecorded):
             number = self._queue.session_numbers.get(session_id)
@@ -158,21 +173,26 @@ class ConsumerPresence:
         """Yields the number of consumers of each session, except the one with this id."""
         self._prune()
         shared = self._shared
-        yield from (one.consumers for session_id, one in shared.items() if session_id != without)
+        yield from (
+            report.consumers for session_id, report in shared.items() if session_id != without
+        )
         for session in self._queue.sessions.values():
-            if session.timeout_ms and session.session_id not in shared:
+            is_streaming = session.timeout_ms  # The session of a pull has no timeout.
+            if is_streaming and session.session_id not in shared:
                 yield 0 if session.session_id == without else 1
         for session_id in self._opening():
             if session_id not in shared and session_id not in self._queue.session_numbers:
                 yield 0 if session_id == without else 1
 
     def _prune(self) -> None:
-        for ended in [one for one in self._shared if not self._is_present(one)]:
+        for ended in [
+            session_id for session_id in self._shared if not self._is_present(session_id)
+        ]:
             del self._shared[ended]
 
     def _is_present(self, session_id: str) -> bool:
         return session_id in self._queue.session_numbers or self._is_attached(session_id)
 
 
-def _excludes(presence: SessionPresence) -> bool:
+def _has_exclusive_consumer(presence: SessionPresence) -> bool:
     return presence.is_exclusive and presence.consumers > 0

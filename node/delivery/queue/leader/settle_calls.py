@@ -9,6 +9,7 @@ count of 0 stands for all records that remain in the lease.
     extended_ranges  entry of `extended`, first offset, count
 
 `undelivered`, `interrupted` and `reasons` refer to entries of `returned` by their position.
+`given_up` is an ordinary list of objects. A turn is the queue's part of one log entry.
 """
 
 from __future__ import annotations
@@ -21,6 +22,17 @@ from typing import NamedTuple
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.queues.turn import EXPIRE_NOW, GiveUp
 from node.v1 import consume_pb2 as pb
+
+# The number of values in one entry of each column.
+_SETTLED_WIDTH = 3
+_RETURNED_WIDTH = 5
+_EXTENDED_WIDTH = 2
+_RANGE_WIDTH = 3
+# Positions in an entry. `column[position::width]` has that value of every entry.
+_LEASE_ID = 0
+_DURATION = 1
+_COUNT = 2
+_HAS_FAILED = 3
 
 
 class AckTerms(NamedTuple):
@@ -44,10 +56,10 @@ class SettleCall:
     def __post_init__(self) -> None:
         request = self.request
         self.counts = (
-            len(request.settled) // 3,
-            len(request.returned) // 5,
+            len(request.settled) // _SETTLED_WIDTH,
+            len(request.returned) // _RETURNED_WIDTH,
             len(request.given_up),
-            len(request.extended) // 2,
+            len(request.extended) // _EXTENDED_WIDTH,
         )
 
     @property
@@ -56,14 +68,21 @@ class SettleCall:
         request = self.request
         _, returned, given_up, _ = self.counts
         if not (returned or given_up):
-            return 0 in request.settled[2::3]
-        is_in_columns = 0 in request.settled[2::3] or 0 in request.returned[2::5]
-        return is_in_columns or any(not one.count for one in request.given_up)
+            return 0 in request.settled[_COUNT::_SETTLED_WIDTH]
+        is_in_columns = (
+            0 in request.settled[_COUNT::_SETTLED_WIDTH]
+            or 0 in request.returned[_COUNT::_RETURNED_WIDTH]
+        )
+        return is_in_columns or any(not give_up.count for give_up in request.given_up)
 
     def leases(self) -> set[int]:
         request = self.request
-        given_up = (one.lease_id for one in request.given_up)
-        return {*request.settled[::3], *request.returned[::5], *given_up}
+        given_up = (give_up.lease_id for give_up in request.given_up)
+        return {
+            *request.settled[_LEASE_ID::_SETTLED_WIDTH],
+            *request.returned[_LEASE_ID::_RETURNED_WIDTH],
+            *given_up,
+        }
 
 
 class Reclaim(NamedTuple):
@@ -105,14 +124,16 @@ class SettlementBatch:
 
     def add(self, request: pb.SettleRequest) -> None:
         """Appends the request's columns, and renumbers the references to their entries."""
-        returned_before = len(self.returned) // 5
+        returned_before = len(self.returned) // _RETURNED_WIDTH
         self.settled += request.settled[:]  # A slice is much faster than iterating.
         if request.returned:
             self.returned += request.returned
             self.reasons += [(returned_before + one.entry, one.reason) for one in request.reasons]
             self.undelivered += [returned_before + entry for entry in request.undelivered]
             if request.is_interrupted:
-                failures = enumerate(request.returned[3::5], returned_before)
+                failures = enumerate(
+                    request.returned[_HAS_FAILED::_RETURNED_WIDTH], returned_before
+                )
                 self.interrupted += [entry for entry, has_failed in failures if not has_failed]
         for give_up in request.given_up[:]:
             self.given_up.append(
@@ -122,20 +143,33 @@ class SettlementBatch:
             )
         if request.extended_ranges:
             ranges = list(request.extended_ranges)
-            ranges[::3] = [len(self.extended) // 2 + entry for entry in ranges[::3]]
+            ranges[::_RANGE_WIDTH] = [
+                len(self.extended) // _EXTENDED_WIDTH + entry for entry in ranges[::_RANGE_WIDTH]
+            ]
             self.extended_ranges += ranges
         if request.reclaims:
-            self.reclaims += [len(self.extended) // 2 + entry for entry in request.reclaims]
+            self.reclaims += [
+                len(self.extended) // _EXTENDED_WIDTH + entry for entry in request.reclaims
+            ]
         self.extended += request.extended[:]
 
     @property
     def requeues(self) -> bool:
         """Whether records may leave their leases without being acknowledged."""
-        return bool(self.returned or self.given_up or EXPIRE_NOW in self.extended[1::2])
+        return bool(
+            self.returned
+            or self.given_up
+            or EXPIRE_NOW in self.extended[_DURATION::_EXTENDED_WIDTH]
+        )
 
     def leases(self) -> set[int]:
-        given_up = (one.lease_id for one in self.given_up)
-        return {*self.settled[::3], *self.returned[::5], *given_up, *self.extended[::2]}
+        given_up = (give_up.lease_id for give_up in self.given_up)
+        return {
+            *self.settled[_LEASE_ID::_SETTLED_WIDTH],
+            *self.returned[_LEASE_ID::_RETURNED_WIDTH],
+            *given_up,
+            *self.extended[_LEASE_ID::_EXTENDED_WIDTH],
+        }
 
 
 def release_request(
@@ -143,8 +177,9 @@ def release_request(
 ) -> pb.SettleRequest:
     """Returns a request that releases whole leases. If they are undelivered, no delivery is
     counted, and if their consumer was interrupted, no failed attempt."""
+    # Each entry covers the whole lease, with neither a failed attempt nor a delay.
     returned = [value for lease_id in lease_ids for value in (lease_id, 0, 0, 0, 0)]
-    undelivered = range(len(returned) // 5 if is_undelivered else 0)
+    undelivered = range(len(returned) // _RETURNED_WIDTH if is_undelivered else 0)
     return pb.SettleRequest(
         returned=returned, undelivered=undelivered, is_interrupted=is_interrupted
     )

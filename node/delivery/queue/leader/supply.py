@@ -1,7 +1,10 @@
 """Reports a queue's *supply*, the records that wait only for a consumer with credit.
 
-Each node that serves consumers is a watcher, and moves their credit according to the reports
-(session/demand.py). Calls that wait at the leader itself are woken directly.
+Credit is the number of records that the leader may lease to a consumer. Each node that serves
+consumers is a watcher, and moves their credit according to the reports (session/demand.py).
+
+Calls that wait at the leader itself are woken directly, by a *review* of all waits. A woken caller
+needs time to fetch its records, so they count as *claimed* meanwhile, and wake nobody else.
 """
 
 from __future__ import annotations
@@ -51,7 +54,10 @@ class SupplyReporter(LeaderPart):
         self.watchers: dict[SupplyWatcher, None] = {}
         self.pulls: set[AttachedConsumer] = set()  # being served now
         self._report = pb.SupplyReport()
-        self._terms = 0, 0, ""  # the priority, the consumer priority and the session as reported
+        # As last reported: the records' priority, the lowest consumer priority that is served, and
+        # the session of the single active consumer. A change of any of them is always reported.
+        self._conditions = 0, 0, ""
+        # The queue's total of granted records, at the last report and the last `measure_stall`.
         self._granted_at_report = 0
         self._granted_at_tick = 0
         self._stalled_ms = 0
@@ -116,7 +122,7 @@ class SupplyReporter(LeaderPart):
         self.watch(self.review_soon)
         try:
             await wait_at_most(timeout_s, woken)
-            return not woken.cancelled()
+            return not woken.cancelled()  # The timeout cancels the future.
         finally:
             self._waits.remove(wait)
             if not self._waits:
@@ -124,6 +130,7 @@ class SupplyReporter(LeaderPart):
                 self.watchers.pop(self.review_soon, None)
 
     def review_soon(self, _report: object = None) -> None:
+        """Schedules one review. It ignores its argument, which lets it serve as a watcher."""
         self._timer.cancel()
         if not self._is_review_due:
             self._is_review_due = True
@@ -147,33 +154,38 @@ class SupplyReporter(LeaderPart):
                     claimed += min(unclaimed, wait.records)
                     self._claimed_until = now + _CLAIM_S
             else:
-                next_review_s = min(
-                    next_review_s, change_s, self._claimed_until - now if claimed else inf
-                )
+                claim_left_s = self._claimed_until - now if claimed else inf
+                next_review_s = min(next_review_s, change_s, claim_left_s)
         self._claimed_up_to = delivered + claimed
         if next_review_s < inf:
             self._timer.start(max(0.001, next_review_s), self.review_soon)
 
     def update(self, supply: Supply, suspects: int, *, awaits_store: bool = False) -> None:
-        """Takes the supply and the ready suspects that are left after the grants of a turn."""
+        """Takes the supply that is left after a round of leasing, and reports a significant change.
+
+        `suspects` counts the ready records that may have crashed their last consumer.
+        """
         self.current = supply
-        if not awaits_store:  # The callers would ask for one turn after another meanwhile.
+        # While a read is pending, the callers of `next_update` would ask for round after round.
+        if not awaits_store:
             self._updated.set()
         records = supply.records
         reported = self._report.records
         if not (records or reported or suspects or self._report.suspects):
             return
         selector = self._consumers.selector
-        terms = supply.priority, selector.priority_min, self._consumers.active_session_id
+        conditions = supply.priority, selector.priority_min, self._consumers.active_session_id
         granted = selector.granted_records - self._granted_at_report
         is_near_report = reported < 2 * records and records < 2 * reported
-        is_similar = records == reported == 0 or (is_near_report and 2 * granted < reported)
+        stays_empty = records == reported == 0
+        is_similar = stays_empty or (is_near_report and 2 * granted < reported)
+        # Two numbers of the same bit length differ by less than a factor of two.
         has_similar_suspects = suspects.bit_length() == self._report.suspects.bit_length()
-        if terms == self._terms and is_similar and has_similar_suspects:
+        if conditions == self._conditions and is_similar and has_similar_suspects:
             return
-        self._terms = terms
+        self._conditions = conditions
         self._granted_at_report = selector.granted_records
-        priority, consumer_priority_min, session_id = terms
+        priority, consumer_priority_min, session_id = conditions
         self._report = pb.SupplyReport(
             records=records,
             priority=priority,

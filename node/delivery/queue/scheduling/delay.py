@@ -30,6 +30,7 @@ TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
 _PLACE_BITS = 17  # enough for the largest batch
 _STALE_MAX = 1_000  # obsolete timers in the heap
+_OVERDUE = 0  # in place of a timer's time. No timer is earlier, so none can replace it.
 
 
 def wall_times_ms(
@@ -60,7 +61,8 @@ def shared_due_ms(due_ms: int, now_ms: int) -> int:
     step_ms = TICK_MS << max(0, slack_ticks.bit_length() - 1)  # a power of two of ticks
     if step_ms == TICK_MS:
         return due_ms
-    return due_ms // step_ms * step_ms - 1
+    step_start_ms = due_ms // step_ms * step_ms
+    return step_start_ms - 1  # off the tick
 
 
 @dataclass(slots=True)
@@ -69,14 +71,17 @@ class _Timetable:
 
     end: int = 0
     due_bits: int = 0
-    # The records that are not due, sorted. Each is `(tick << _PLACE_BITS) | place in the row`.
+    # The records that are not due. Each is `(tick << _PLACE_BITS) | place in the row`, which takes
+    # 8 bytes and sorts by due time.
     entries: array[int] = field(default_factory=lambda: array("Q"))
 
     @property
     def next_ms(self) -> int:
+        """When the next record is due, or 0 if all are."""
         return (self.entries[0] >> _PLACE_BITS) * TICK_MS if self.entries else 0
 
     def advance(self, now_ms: int) -> None:
+        """Moves the records that have become due from `entries` to `due_bits`."""
         first_future_entry = (now_ms // TICK_MS + 1) << _PLACE_BITS
         if count := bisect_left(self.entries, first_future_entry):
             places = [entry % (1 << _PLACE_BITS) for entry in self.entries[:count]]
@@ -85,7 +90,12 @@ class _Timetable:
 
 
 class DelayPolicy:
-    """Tracks when the waiting rows of a queue are due. See EligibilityPolicy."""
+    """Tracks when the waiting rows of a queue are due. It implements EligibilityPolicy.
+
+    `track` gives a row a timer, and `advance` fires it. A row of retries is then due as a whole,
+    and `invalidate` tells the scheduler to ask `eligible` again. A deferred row becomes overdue
+    instead, until `release` has found its due records and set a timer for the rest.
+    """
 
     def __init__(self, queue: Queue, reader: BatchReader, invalidate: Invalidate) -> None:
         self._queue = queue
@@ -93,9 +103,10 @@ class DelayPolicy:
         self._invalidate = invalidate
         self._promotes = reader.store.machine.machine_version >= features.PROMOTION
         self._now_ms = 0
-        self._timers: list[tuple[int, int]] = []  # heap of wall time and row
-        self._timer_of: dict[int, int] = {}  # each row's valid timer; 0 while it is overdue
-        self._overdue: list[tuple[int, int]] = []  # heap of offset and row with a timetable to read
+        self._timers: list[tuple[int, int]] = []  # heap of (wall time, row id)
+        # Each row's valid timer, or _OVERDUE. Entries of `_timers` that differ are obsolete.
+        self._timer_of: dict[int, int] = {}
+        self._overdue: list[tuple[int, int]] = []  # heap of (base offset, row id)
         self._timetables: dict[int, _Timetable] = {}
         self.due_retries: dict[int, None] = {}  # rows that keep a due time although it has passed
         self._newly_due = 0
@@ -110,13 +121,15 @@ class DelayPolicy:
         return self._overdue[0][0] if self._overdue else None
 
     def track(self, row_id: int, row: Waiting | None) -> None:
+        """Notes that a row is new or has changed. None means that it is gone."""
         if row is None:
             self._timer_of.pop(row_id, None)
             self._timetables.pop(row_id, None)
             self.due_retries.pop(row_id, None)
             return
+        # A deferred row needs a timer even for a past time, since only a timer makes it overdue.
         needs_timer = row.due_at_ms > self._now_ms or (
-            self._has_timetable(row) and (self._promotes or row_id not in self._timetables)
+            self._needs_timetable(row) and (self._promotes or row_id not in self._timetables)
         )
         is_retry = row.due_at_ms and row.history.delivery_count
         if needs_timer:
@@ -131,10 +144,13 @@ class DelayPolicy:
         return records
 
     def eligible(self, row_id: int, row: Waiting) -> int:
-        if not self._has_timetable(row):
+        """Returns the bits of the row's records that may be leased."""
+        if not self._needs_timetable(row):
             return row.bits if row.due_at_ms <= self._now_ms else 0
+        if self._promotes:
+            return 0  # Due records are leased only from the rows to which they are promoted.
         timetable = self._timetables.get(row_id)
-        return 0 if timetable is None or self._promotes else timetable.due_bits
+        return 0 if timetable is None else timetable.due_bits
 
     def advance(self, now_ms: int) -> None:
         """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
@@ -146,8 +162,8 @@ class DelayPolicy:
             if self._timer_of.get(row_id) != at_ms:
                 continue
             row = self._queue.waiting.get(row_id)
-            if row is not None and self._has_timetable(row):
-                self._timer_of[row_id] = 0
+            if row is not None and self._needs_timetable(row):
+                self._timer_of[row_id] = _OVERDUE
                 heappush(self._overdue, (row.base_offset, row_id))
             else:
                 del self._timer_of[row_id]
@@ -163,7 +179,7 @@ class DelayPolicy:
             _, row_id = self._overdue[0]
             if (row := self._queue.waiting.get(row_id)) is not None:
                 timetable = self._timetables.setdefault(row_id, _Timetable())
-                if not self._read(timetable, row, has_time):
+                if not self._fill_timetable(timetable, row, has_time):
                     return
                 timetable.advance(self._now_ms)
                 if not self._promotes:
@@ -177,11 +193,12 @@ class DelayPolicy:
                     del self._timetables[row_id]
             heappop(self._overdue)
 
-    def _has_timetable(self, row: Waiting) -> bool:
+    def _needs_timetable(self, row: Waiting) -> bool:
         """Returns whether the row's records may be due later than the row."""
         if not row.due_at_ms or row.history.delivery_count:
             return False
-        return self._promotes or row.due_at_ms % TICK_MS != 0
+        is_marked_early = row.due_at_ms % TICK_MS != 0  # by `shared_due_ms`
+        return self._promotes or is_marked_early
 
     def _set_timer(self, row_id: int, at_ms: int) -> None:
         """Sets the row's timer, unless it has an earlier one."""
@@ -189,18 +206,22 @@ class DelayPolicy:
         if current_ms is None or at_ms < current_ms:
             # A row that expires or is cancelled before it is due leaves its timer in the heap.
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
-                self._timers = [(due_ms, row) for row, due_ms in self._timer_of.items() if due_ms]
+                self._timers = [
+                    (due_ms, row) for row, due_ms in self._timer_of.items() if due_ms != _OVERDUE
+                ]
                 heapify(self._timers)
             self._timer_of[row_id] = at_ms
             heappush(self._timers, (at_ms, row_id))
 
-    def _read(self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]) -> bool:
+    def _fill_timetable(
+        self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]
+    ) -> bool:
         """Adds the records that the timetable lacks. Returns whether it is complete."""
         end = timetable.end
         entries = list[int]()
-        unread_bits = row.bits >> end << end
+        unread_bits = row.bits >> end << end  # clears the bits below `end`
         for stored, bits in until_miss(self._reader.split(row.base_offset, unread_bits)):
-            shift = row.base_offset - stored.base_offset
+            shift = row.base_offset - stored.base_offset  # from a place in the row to the batch's
             places = offsets_of(shift, bits)
             columns = self._reader.columns(stored)
             times = wall_times_ms(

@@ -21,6 +21,7 @@ from node.v1.command_pb2 import Columns
 
 _RETRY_MS = 1_000
 _STALE_MAX = 1_000  # obsolete timers in the heap
+# An expiry is rounded up to a tick, a power of two of milliseconds that grows with the TTL.
 _TICK_MS_MAX = 256
 _TICKS_PER_TTL = 32
 
@@ -35,7 +36,8 @@ def declared_expiries_ms(
     """
 
     def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
-        own_ms = at_ms - appended_ms if at_ms else (after_ms or None)
+        """Takes a record's absolute expiry, its TTL and its due time, each 0 if it has none."""
+        own_ms = at_ms - appended_ms if at_ms else (after_ms or None)  # counted from the append
         queue_ms = queue_ttl_ms
         if queue_ms is not None and due_ms > appended_ms:
             queue_ms = due_ms - appended_ms + max(queue_ms, DELAYED_TTL_MS_MIN)
@@ -64,14 +66,20 @@ def declared_expiries_ms(
 
 
 class ExpiryPolicy:
-    """Tracks when the waiting rows of a queue expire. See EligibilityPolicy."""
+    """Tracks when the waiting rows of a queue expire. It implements EligibilityPolicy.
+
+    `track` gives a row a timer. When `advance` fires it, the row joins `expired_rows`, and
+    `invalidate` tells the scheduler to ask `eligible` again. `rows_to_drop` then selects the row,
+    or *spares* it while the clock is in doubt. `track(row_id, None)` finally forgets it.
+    """
 
     def __init__(self, queue: Queue, budget: WorkBudget, invalidate: Invalidate) -> None:
         self._queue = queue
         self._budget = budget
         self._invalidate = invalidate
         self._now_ms = 0
-        self._timers: list[tuple[int, int]] = []  # heap of wall time and row
+        # A heap of (expiry, row id). It keeps the entries of deleted rows until they surface.
+        self._timers: list[tuple[int, int]] = []
         self._timer_of: dict[int, int] = {}  # the expiry of each row that still exists
         self.expired_rows: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
         # Each expired row is either due to be dropped, or spared in a heap of wall time and row.
@@ -80,7 +88,11 @@ class ExpiryPolicy:
 
     @property
     def next_at_ms(self) -> int | None:
-        while self._timers and self._timers[0][1] not in self._timer_of:
+        """The wall time at which there is work next, or None if there is none."""
+        while self._timers:
+            _, row_id = self._timers[0]
+            if row_id in self._timer_of:
+                break
             heappop(self._timers)
         times = [at_ms for at_ms, _ in self._timers[:1]]
         if self.expired_rows:  # a new setting or machine version may allow dropping them
@@ -94,15 +106,18 @@ class ExpiryPolicy:
             self._to_drop.pop(row_id, None)
         elif row.history.expires_at_ms and row_id not in self._timer_of:
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
-                self._timers = [
-                    (ms, other) for ms, other in self._timers if other in self._timer_of
-                ]
-                heapify(self._timers)
+                self._discard_stale_timers()
             at_ms = self._timer_of[row_id] = row.history.expires_at_ms
             heappush(self._timers, (at_ms, row_id))
 
+    def _discard_stale_timers(self) -> None:
+        self._timers = [(ms, row_id) for ms, row_id in self._timers if row_id in self._timer_of]
+        heapify(self._timers)
+
     def eligible(self, _row_id: int, row: Waiting, /) -> int:
-        return 0 if 0 < row.history.expires_at_ms <= self._now_ms else row.bits
+        """Returns the bits of the row's records that may be leased."""
+        has_expired = 0 < row.history.expires_at_ms <= self._now_ms
+        return 0 if has_expired else row.bits
 
     def advance(self, now_ms: int) -> None:
         """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
@@ -124,14 +139,16 @@ class ExpiryPolicy:
         the jump, and expire by the new time. If such an expiry is closer to `confirmed_ms` than to
         now, it comes from the producer's clock, and the row is spared too.
         """
-        rows = []
-        spared = []
+        # Spared rows are due again once the trusted time has reached their expiry.
         has_time = self._budget.time_slice()
         while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
             self._budget.spend(ROW_US)
             _, row_id = heappop(self._spared)
             if row_id in self.expired_rows:
                 self._to_drop[row_id] = None
+
+        rows = []
+        spared = []
         has_time = self._budget.time_slice()
         for row_id in self._to_drop:
             if records_max <= 0 or not has_time():
@@ -141,13 +158,13 @@ class ExpiryPolicy:
                 continue
             at_ms = row.history.expires_at_ms
             is_closer_to_now = at_ms - confirmed_ms > self._now_ms - at_ms
-            is_newer = row.base_offset >= newer_from and is_closer_to_now
-            if at_ms > confirmed_ms and not is_newer:
-                heappush(self._spared, (at_ms, row_id))
-                spared.append(row_id)
-            else:
+            expired_by_new_time = row.base_offset >= newer_from and is_closer_to_now
+            if at_ms <= confirmed_ms or expired_by_new_time:
                 rows.append(row_id)
                 records_max -= row.bits.bit_count()
+            else:
+                heappush(self._spared, (at_ms, row_id))
+                spared.append(row_id)
         for row_id in spared:
             del self._to_drop[row_id]
         return rows

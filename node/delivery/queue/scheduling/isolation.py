@@ -3,6 +3,9 @@
 A suspect must be the only record that its consumer holds in any partition. The leader therefore
 asks the serving node to reduce a consumer's window to one record. The node confirms once the
 consumer has drained that far, and keeps the window until the leader ends the isolation.
+
+Only a *pooled* consumer, whose node shares one window among the partitions, can confirm. A *turn*
+is one round of leasing. Records wait in rows; bit `place` is the offset `base_offset + place`.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ STALL_MS_MAX = 300_000
 _SEARCH_INTERVAL_MS = 250
 # Other records go first in one turn of this many, in case the queue has no other consumer.
 _ORDINARY_EVERY = 8
+_BEFORE_ATTACH = 0  # the time of isolation of a consumer that held a suspect when it attached
 
 
 class SuspectIsolation:
@@ -40,19 +44,21 @@ class SuspectIsolation:
     def __init__(self, queue: Queue, consumers: ConsumerTable) -> None:
         self._queue = queue
         self._consumers = consumers
-        self._since_ms: dict[AttachedConsumer, int] = {}  # when each isolated one last progressed
-        self._exempt_until_ms: dict[AttachedConsumer, int] = {}  # those that ran out of time
+        # The isolated consumers, each with the time at which it was isolated or last got a suspect.
+        self._isolated: dict[AttachedConsumer, int] = {}
+        # Consumers that ran out of time are not chosen again before these times.
+        self._exempt_until_ms: dict[AttachedConsumer, int] = {}
         self._patience_ms = PATIENCE_MS
         self._search_at_ms = 0  # the earliest time to choose further consumers
         self._has_suspects = False
-        self._stalled_since_ms = 0  # No suspect has been leased since.
+        self._stalled_since_ms = 0  # No suspect has been leased since. 0 if not being timed.
         self._free: list[AttachedConsumer] = []  # These can take a suspect in this turn.
         self._turns = 0  # the turns that had both suspects and free consumers
         self.waived_below = 0  # Rows with lower ids are leased without isolation.
 
     @property
     def is_active(self) -> bool:
-        return self._has_suspects or bool(self._since_ms)
+        return self._has_suspects or bool(self._isolated)
 
     def waive(self) -> None:
         """Treats all suspects as ordinary records, for as long as this leader lasts."""
@@ -62,12 +68,12 @@ class SuspectIsolation:
         """Keeps a returning consumer isolated if its session holds a suspect."""
         self._search_at_ms = 0
         if consumer.session.session_timeout_ms and self._holds_suspect(consumer):
-            self._since_ms[consumer] = 0
+            self._isolated[consumer] = _BEFORE_ATTACH
             consumer.begin_isolation()
 
     def begin_turn(self, backlog: BacklogIndex, now_ms: int) -> bool:
         """Finds the isolated consumers. Returns whether suspects go before other records."""
-        self._free = self._update(now_ms, backlog.suspects.records)
+        self._free = self._adjust_isolations(now_ms, backlog.suspects.records)
         if not backlog.suspects:
             self._turns = 0
         elif self._free:
@@ -94,26 +100,23 @@ class SuspectIsolation:
                 if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
                     stored = reader.find(row.base_offset + place)
                     if groups.detect_in(stored):
-                        return  # The next turn waives isolation.
+                        return  # The queue has message groups, so the next turn waives isolation.
                     if leases.lease_to(consumer, stored, row_id, row, 1 << place):
                         suspects.take(row_id, 1 << place)
                         self._note_lease(consumer, now_ms)
                         break
                     consumer.skip(row.base_offset + place)
+                # The record is too large for this consumer. Set it aside, and try the next suspect.
                 backlog.oversized.add(row_id, place, [consumer])
                 suspects.put(row_id, row, bits ^ (1 << place))
 
-    def _update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
+    def _adjust_isolations(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
         if not (suspects or self.is_active):
             return []
-        if not self._stalled_since_ms:
-            self._stalled_since_ms = now_ms
-        elif now_ms - self._stalled_since_ms >= STALL_MS_MAX:
-            self.waived_below = max(self.waived_below, self._queue.next_id)
-            self._stalled_since_ms = 0
+        self._waive_if_stalled(now_ms)
         self._has_suspects = suspects > 0
-        working = self._release(now_ms)
+        progressing = self._end_isolations(now_ms)
         volunteers = self._consumers.take_volunteers()
         if not (self.is_active and len(self._consumers)):
             self._stalled_since_ms = 0
@@ -123,15 +126,22 @@ class SuspectIsolation:
             self._exempt_until_ms = {}
             return []
         for consumer in volunteers:
-            if consumer.is_active and consumer not in self._since_ms:
-                self._since_ms[consumer] = now_ms
+            if consumer.is_active and consumer not in self._isolated:
+                self._isolated[consumer] = now_ms
                 consumer.begin_isolation()
-                working += 1
+                progressing += 1
         wanted = min(suspects, max(1, len(self._consumers) // 2))
-        missing = wanted - working
+        missing = wanted - progressing
         if missing > 0 and now_ms >= self._search_at_ms:
             self._isolate(now_ms, missing)
         return self._free_consumers()
+
+    def _waive_if_stalled(self, now_ms: int) -> None:
+        if not self._stalled_since_ms:
+            self._stalled_since_ms = now_ms
+        elif now_ms - self._stalled_since_ms >= STALL_MS_MAX:
+            self.waived_below = max(self.waived_below, self._queue.next_id)
+            self._stalled_since_ms = 0
 
     def _free_consumers(self) -> list[AttachedConsumer]:
         # Unpooled consumers qualify whenever they hold nothing. A pull has a session of its own,
@@ -142,36 +152,38 @@ class SuspectIsolation:
             for consumer in self._consumers.unpooled()
             if not (held_by.get(consumer.number) or consumer.proposed_records)
         ]
-        ready += [consumer for consumer in self._since_ms if consumer.is_pooled]
+        ready += [consumer for consumer in self._isolated if consumer.is_pooled]
         return [consumer for consumer in ready if consumer.is_active and consumer.records_left > 0]
 
     def _note_lease(self, consumer: AttachedConsumer, now_ms: int) -> None:
         """Records that the consumer is being leased a suspect."""
         if not consumer.is_pooled:
             consumer.begin_isolation()  # it never confirms, and so receives nothing else
-        self._since_ms[consumer] = self._stalled_since_ms = now_ms
+        self._isolated[consumer] = self._stalled_since_ms = now_ms
 
-    def _release(self, now_ms: int) -> int:
-        """Ends needless and fruitless isolations. Returns how many others are making progress."""
-        working = 0
+    def _end_isolations(self, now_ms: int) -> int:
+        """Ends the isolation of consumers without a suspect, if they are not needed or have run out
+        of time. Returns how many isolated consumers are still within their time."""
+        progressing = 0
         patience_ms = self._patience_ms
-        for consumer, since_ms in list(self._since_ms.items()):
+        for consumer, since_ms in list(self._isolated.items()):
             is_overdue = now_ms - since_ms >= patience_ms
             is_needed = self._has_suspects and consumer.is_pooled
-            if self._consumers.get(consumer.session.session_id) is not consumer:
-                del self._since_ms[consumer]
+            has_left = self._consumers.get(consumer.session.session_id) is not consumer
+            if has_left:
+                del self._isolated[consumer]
                 self._search_at_ms = 0
             elif self._holds_suspect(consumer) or (is_needed and not is_overdue):
                 if not is_overdue:
-                    working += 1
+                    progressing += 1
                 consumer.await_suspect(is_needed)
             else:
-                del self._since_ms[consumer]
+                del self._isolated[consumer]
                 consumer.end_isolation()
-                if is_needed and since_ms:
+                if is_needed and since_ms != _BEFORE_ATTACH:  # It has run out of time.
                     self._exempt_until_ms[consumer] = now_ms + patience_ms // 2
                     self._patience_ms = 2 * patience_ms
-        return working
+        return progressing
 
     def _isolate(self, now_ms: int, count: int) -> None:
         self._search_at_ms = now_ms + _SEARCH_INTERVAL_MS
@@ -179,6 +191,7 @@ class SuspectIsolation:
         held_by = self._queue.held_by
 
         def preference(consumer: AttachedConsumer) -> tuple[int, int, bool, str]:
+            # The lowest is chosen: one that never ran out of time, has a high priority and is idle.
             # The session id makes the leaders of all partitions prefer the same consumers.
             is_busy = bool(held_by.get(consumer.number))
             return exempt.get(consumer, 0), -consumer.priority, is_busy, consumer.session.session_id
@@ -186,11 +199,11 @@ class SuspectIsolation:
         candidates = (
             consumer
             for consumer in self._consumers
-            if consumer.is_pooled and consumer.is_active and consumer not in self._since_ms
+            if consumer.is_pooled and consumer.is_active and consumer not in self._isolated
             if exempt.get(consumer, 0) <= now_ms
         )
         for consumer in nsmallest(count, candidates, key=preference):
-            self._since_ms[consumer] = now_ms
+            self._isolated[consumer] = now_ms
             consumer.begin_isolation()
 
     def _holds_suspect(self, consumer: AttachedConsumer) -> bool:

@@ -1,5 +1,8 @@
 """Decides which records are leased before a consumer has room for them, and for how long.
 
+A lease takes a Raft round, so a fast consumer's next records are *leased ahead* of its window, the
+number of records that it may hold. Its rate is measured in *ticks* of TICK_S.
+
 The rules are the same for all protocols. Such records wait at the leader if their session has one
 consumer, and on the serving node if its consumers share the session.
 """
@@ -21,7 +24,8 @@ TICK_S = 0.05
 AHEAD_RECORDS_MAX = 1_024
 # Below this rate a Raft round per message costs little.
 _ACKS_PER_TICK_MIN = 4
-# Slow Raft rounds keep the rate low, so this many prompt reactions in a row also show speed.
+# Slow Raft rounds keep the rate low. A consumer therefore also counts as fast if it reacts within
+# PROMPT_S this many times in a row.
 PROMPT_STREAK = 8
 PROMPT_S = 0.02
 # With a shorter TTL, records would often expire while they are leased ahead.
@@ -40,7 +44,7 @@ class LeaseAhead:
 
     def __init__(self, acks_per_tick_min: int = _ACKS_PER_TICK_MIN) -> None:
         self.records = 0
-        self.acks = 0  # in this tick
+        self.acks = 0  # in this tick, counted by the caller
         self._acks_before = 0  # in the previous tick
         self._acks_min = acks_per_tick_min
         self._acked_at = -math.inf
@@ -56,7 +60,10 @@ class LeaseAhead:
     def tick(self, records_max: int) -> None:
         # A single burst, such as the acknowledgement of a batch, does not count as a rate.
         rate = min(self.acks, 2 * self._acks_before, records_max, AHEAD_RECORDS_MAX)
-        self.records = 1 << (rate.bit_length() - 1) if rate >= self._acks_min else 0
+        if rate >= self._acks_min:
+            self.records = 1 << (rate.bit_length() - 1)  # rounded down to a power of two
+        else:
+            self.records = 0
         self._acks_before = self.acks
         self.acks = 0
 
@@ -72,7 +79,11 @@ class LeaseAhead:
 
 
 class WaitingTime:
-    """Notices when leased records wait too long. `taken` counts those that have stopped waiting."""
+    """Notices when leased records wait too long, without keeping a time for each.
+
+    The caller counts in `taken` the records that have stopped waiting. They leave in the order of
+    arrival, so one from an earlier tick still waits if fewer were taken than had arrived by then.
+    """
 
     def __init__(self) -> None:
         self.taken = 0
@@ -134,15 +145,15 @@ def waits_until_ms(
         return 0
     appended_ms = delivery.append_time_ms
     rules = settings.rules
-    times = [
+    expiries_ms = [
         appended_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
         for record in records
         if record.ttl_ms or record.expires_at_ms
     ]
     ttl_ms = None if rules is None else rules.ttl_ms_of(appended_ms)
     if ttl_ms is not None:
-        times.append(appended_ms + ttl_ms)
-    return min(times, default=math.inf)
+        expiries_ms.append(appended_ms + ttl_ms)
+    return min(expiries_ms, default=math.inf)
 
 
 class AheadRecalls:

@@ -1,8 +1,9 @@
 """Measures the bodies of the records that count toward a queue's length.
 
-The state machine counts only records, so a leader reads the sizes from the batches. A waiting row
-holds records that share their priority, due time and expiry. Bit n of its `bits` stands for the
-offset `base_offset + n`.
+The state machine counts only records, so a leader reads the sizes from the batches. The queue's
+*cursor* is the first offset that it has not examined. Ready records below it are in waiting *rows*.
+Bit n of a row's `bits` stands for the offset `base_offset + n`, and `runs` yields the first and the
+last bit of each sequence of set bits.
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ class ReadyBytes:
         self._reader = reader
         self._seeks = queue.seeks
         self._synced_at = 0, 0  # the applied index and the wall time
-        self._rows: dict[int, tuple[Row, array[int]]] = {}  # with their records' sizes
+        # By row id: the row as it was measured, and one size for each of its set bits, in order.
+        self._rows: dict[int, tuple[Row, array[int]]] = {}
         self.in_rows = 0
-        # The batches from the cursor on: base offset, and the running sums of their sizes.
+        # The batches from the cursor on, as (base offset, sums). sums[n] is the size of the batch's
+        # first n records, so there is one more sum than there are records.
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = 0
         self._scanned_to = 0
@@ -48,9 +51,9 @@ class ReadyBytes:
         """The size in bytes, which is exact after `sync_from_state` has returned True."""
         if not self._ahead:
             return self.in_rows
-        base, sums = self._ahead[0]
-        passed = min(max(0, self._queue.cursor - base), len(sums) - 1)
-        return self.in_rows + self._ahead_bytes - sums[passed]
+        base_offset, sums = self._ahead[0]
+        records_below_cursor = min(max(0, self._queue.cursor - base_offset), len(sums) - 1)
+        return self.in_rows + self._ahead_bytes - sums[records_below_cursor]
 
     @property
     def _measured_from(self) -> int:
@@ -60,7 +63,7 @@ class ReadyBytes:
         """Yields the sizes of these records of a row, in order."""
         row, sizes = self._rows[row_id]
         for first, last in runs(0, bits):
-            at = _rank(row.bits, first)
+            at = _size_index(row.bits, first)
             yield from sizes[at : at + last - first + 1]
 
     def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
@@ -79,7 +82,7 @@ class ReadyBytes:
         queue = self._queue
         reader = self._reader
         ahead = self._ahead
-        if self._seeks != queue.seeks:
+        if self._seeks != queue.seeks:  # A seek may have moved the cursor back.
             self._seeks = queue.seeks
             self._ahead_bytes = 0
             self._scanned_to = 0
@@ -104,16 +107,17 @@ class ReadyBytes:
         return True
 
     def _sync_rows(self, backlog: BacklogIndex, with_letters: bool) -> bool:
-        waiting: Mapping[int, Row] = self._queue.waiting
+        """Makes `_rows` match the rows that count. Returns False if the time slice ends first."""
+        counted_rows: Mapping[int, Row] = self._queue.waiting
         has_time = self._reader.budget.time_slice()
         if self._queue.delayed_records or backlog.expiry.expired_rows:
-            waiting = {n: row for n, row in self._queue.waiting.items() if backlog.is_due(row)}
+            counted_rows = {n: row for n, row in self._queue.waiting.items() if backlog.is_due(row)}
         if with_letters and self._queue.dead_letters:
-            waiting = {**waiting, **self._queue.dead_letters}
-        for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
+            counted_rows = {**counted_rows, **self._queue.dead_letters}
+        for row_id in [row_id for row_id in self._rows if row_id not in counted_rows]:
             _, sizes = self._rows.pop(row_id)
             self.in_rows -= sum(sizes)
-        for row_id, row in waiting.items():
+        for row_id, row in counted_rows.items():
             measured, _ = self._rows.get(row_id) or (None, None)
             is_changed = measured is not row  # Rows are never changed in place.
             if is_changed and not (has_time() and self._measure(row_id, row, has_time)):
@@ -125,43 +129,49 @@ class ReadyBytes:
         those that have joined. Returns False if the time slice ends first."""
         if row_id in self._rows:
             measured, old_sizes = self._rows[row_id]
-            before = measured.bits
+            old_bits = measured.bits
             sizes = old_sizes[:]
         else:
-            before = 0
+            old_bits = 0
             sizes = array("I")
-        change = 0
-        for first, last in reversed(list(runs(0, before & ~row.bits))):
-            at = _rank(before, first)
-            change -= sum(sizes[at : at + last - first + 1])
+        bytes_change = 0
+
+        # Remove from the end, so that the indexes of the earlier sizes stay valid.
+        for first, last in reversed(list(runs(0, old_bits & ~row.bits))):
+            at = _size_index(old_bits, first)
+            bytes_change -= sum(sizes[at : at + last - first + 1])
             del sizes[at : at + last - first + 1]
-        unread = row.bits & ~before
+
+        unread = row.bits & ~old_bits
         # With `is_local`, offloaded records get the size 0 without being read.
-        skipped = min(max(0, self._measured_from - row.base_offset), unread.bit_length())
-        for first, last in runs(0, unread & run_bits(0, skipped)):
-            at = _rank(row.bits, first)
+        offloaded_count = min(max(0, self._measured_from - row.base_offset), unread.bit_length())
+        for first, last in runs(0, unread & run_bits(0, offloaded_count)):
+            at = _size_index(row.bits, first)
             sizes[at:at] = array("I", [0]) * (last - first + 1)
-        unread &= ~run_bits(0, skipped)
+        unread &= ~run_bits(0, offloaded_count)
+
         try:
-            for stored, share in self._reader.split(row.base_offset, unread):
+            for stored, batch_bits in self._reader.split(row.base_offset, unread):
                 records = self._reader.records(stored)
                 shift = row.base_offset - stored.base_offset
-                for first, last in runs(0, share):
+                for first, last in runs(0, batch_bits):
                     places = range(first + shift, last + shift + 1)
                     added = array("I", (len(records[place].value) for place in places))
-                    at = _rank(row.bits, first)
+                    at = _size_index(row.bits, first)
                     sizes[at:at] = added
-                    change += sum(added)
-                unread ^= share
+                    bytes_change += sum(added)
+                unread ^= batch_bits
                 if not has_time():  # A row may span thousands of batches.
                     break
-        # Progress survives a miss: a row may span more offloaded batches than a cache holds.
         finally:
+            # Progress is kept even if a batch is not cached, because a row may span more offloaded
+            # batches than the cache holds. A partial row differs from the queue's, so the next call
+            # continues with it.
             measured_bits = row.bits ^ unread
-            self._reader.budget.spend(RECORD_US * (before ^ measured_bits).bit_count())
+            self._reader.budget.spend(RECORD_US * (old_bits ^ measured_bits).bit_count())
             measured = replace(row, bits=measured_bits) if unread else row
             self._rows[row_id] = measured, sizes
-            self.in_rows += change
+            self.in_rows += bytes_change
         return not unread
 
 
@@ -172,7 +182,7 @@ class UnstableBytes:
     def __init__(self, reader: BatchReader) -> None:
         self._reader = reader
         self._batches: deque[tuple[int, int]] = deque()  # next offset and size
-        self._removals = 0
+        self._removals = 0  # The partition's count rises when it removes aborted records.
         self.total = 0
 
     def sync_from_state(self) -> bool:
@@ -184,10 +194,15 @@ class UnstableBytes:
             self._removals = machine.transactions.removals
             self.total = 0
             batches.clear()
-        while batches and batches[0][0] <= machine.stable_offset:
-            _, size = batches.popleft()
+        while batches:  # Forget the batches that have become stable.
+            next_offset, size = batches[0]
+            if next_offset > machine.stable_offset:
+                break
+            batches.popleft()
             self.total -= size
-        offset = batches[-1][0] if batches else machine.stable_offset
+        offset = machine.stable_offset
+        if batches:
+            offset, _ = batches[-1]
         if offset >= machine.next_offset:
             return True
         has_time = reader.budget.time_slice()
@@ -203,6 +218,6 @@ class UnstableBytes:
         return True
 
 
-def _rank(bits: int, place: int) -> int:
+def _size_index(bits: int, place: int) -> int:
     """Returns how many bits are set below `place`, which is that record's index in the sizes."""
     return (bits & run_bits(0, place)).bit_count()

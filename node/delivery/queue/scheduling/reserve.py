@@ -1,5 +1,8 @@
 """Holds the records that a leader has leased to a session ahead of its consumer's credit.
 
+A lease takes a Raft round. With a *reserve* of committed leases, the leader *replaces* an
+acknowledged record at once: it sends the next one before the acknowledgement is in the log.
+
 leader/reserves.py decides when a reserve is filled, used and given back. A tick is the interval in
 which lease_ahead.py measures the rate of acknowledgements. An acknowledgement *lingers* while it
 waits to share a log entry with later ones.
@@ -18,9 +21,10 @@ RESERVE_RECORDS_MAX = 64
 _ACKS_PER_TICK_MIN = 2
 ACK_LINGER_S = 0.03
 _UNANSWERED_MAX = 24  # The Python client stops at 32.
+# The backoff before a consumer is again assumed to send _UNANSWERED_MAX acknowledgements.
 _RETRY_S_MIN = 0.2
 _RETRY_S_MAX = 10.0
-_PEAK_KEPT_S = 0.2
+_PEAK_KEPT_S = 0.2  # for which an observed depth counts as recent
 
 
 class AckPipeline:
@@ -54,18 +58,22 @@ class AckPipeline:
         return unanswered < min(self._depth, _UNANSWERED_MAX)
 
     def lingered(self, unanswered: int, now: float) -> None:
-        """Notes that these acknowledgements have waited for as long as they may."""
+        """Notes that `unanswered` acknowledgements have lingered for as long as they may."""
         is_silent = now - self._acked_at >= max(ACK_LINGER_S / 2, 2 * self._job_s)
-        if not is_silent or unanswered < self._peak:
-            self._retry_s = _RETRY_S_MIN
-        else:
+        awaits_answer = is_silent and unanswered >= self._peak
+        if awaits_answer:
             self._depth = unanswered
             self._retry_at = now + self._retry_s
             self._retry_s = min(2 * self._retry_s, _RETRY_S_MAX)
+        else:
+            self._retry_s = _RETRY_S_MIN
 
 
 class Reserve:
-    """Lists committed leases that have not been sent, and that credit has yet to pay for.
+    """Lists committed leases that have not been sent, and have not used the consumer's credit.
+
+    A record is `proposed` until its lease is committed, and then in `leases` until it is sent or
+    given back. Bit n of a lease's bits stands for the offset `base_offset + n`.
 
     Each lease has one record, so the consumer sees only whole leases, which it can settle and
     resume as usual. They are the session's newest: while the reserve `is_in_use`, the session is
@@ -77,14 +85,15 @@ class Reserve:
         self.ahead = LeaseAhead(_ACKS_PER_TICK_MIN)
         self.waiting_time = WaitingTime()
         self.leases: deque[tuple[int, int]] = deque()  # id, estimated bytes
-        self.proposed: dict[int, int] = {}  # estimated bytes by offset, in the turn in flight
+        self.proposed: dict[int, int] = {}  # estimated bytes by offset
         # Bits by lease: acknowledged records that were replaced before the entry was applied.
         self.replaced: dict[int, int] = {}
         self.is_returning = False  # Its leases are being given back to the queue.
-        self.inherited_ticks = 0  # for which leases of an earlier leader may still wait for credit
+        # Leases that an earlier leader reserved are not given back for this many further ticks.
+        self.inherited_ticks = 0
         self.pipeline = AckPipeline()
         self._acks_before = 0  # in the previous tick
-        self._paced = 0  # the size that the measured rate calls for
+        self._size_for_rate = 0  # the size that the measured rate calls for
 
     @property
     def is_in_use(self) -> bool:
@@ -92,9 +101,9 @@ class Reserve:
 
     @property
     def size(self) -> int:
-        """How many records it should hold."""
+        """How many records it should hold, which is 0 for a slow consumer."""
         minimum = self.ahead.records
-        return max(minimum, self._paced) if minimum else 0
+        return max(minimum, self._size_for_rate) if minimum else 0
 
     @property
     def missing(self) -> int:
@@ -107,15 +116,17 @@ class Reserve:
         acks = self.ahead.acks
         self.ahead.tick(records_max)
         expected_acks = 3 * (acks + self._acks_before) // 4  # 1.5 times the mean of two ticks
-        self._paced = min(expected_acks, 3 * self.ahead.records, records_max)
+        self._size_for_rate = min(expected_acks, 3 * self.ahead.records, records_max)
         self._acks_before = acks
 
     def replace(self, leases: Mapping[int, Lease], settled: Sequence[int]) -> int:
-        """Notes a `settled` column, and returns how many records it frees for the first time."""
+        """Adds acknowledged records to `replaced`, and returns how many are new there.
+        `count_acknowledged` describes `settled`."""
         return count_acknowledged(leases, self.session, settled, self.replaced)
 
     def uncounted(self, leases: Mapping[int, Lease]) -> int:
-        """Returns how many of the session's leased records do not count against its window."""
+        """Returns how many of the session's leased records do not count against its window: the
+        reserved and the replaced ones. It first prunes `replaced` of applied acknowledgements."""
         still_leased = {}
         for lease_id, bits in self.replaced.items():
             held = bits & leases[lease_id].bits if lease_id in leases else 0
@@ -142,7 +153,8 @@ def count_acknowledged(
         if lease is None or lease.session != session:
             continue
         bits = within(lease, first, count) if count else lease.bits
-        if count in (0, bits.bit_count()):
+        holds_whole_range = count in (0, bits.bit_count())
+        if holds_whole_range:
             before = counted.get(lease_id, 0)
             records += (bits & ~before).bit_count()
             counted[lease_id] = before | bits

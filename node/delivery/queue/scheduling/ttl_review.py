@@ -1,8 +1,9 @@
 """Applies a changed TTL of a queue to the records that already wait for a consumer.
 
-A waiting row stores one expiry for all of its records, which `bits` select. When a policy changes
-the TTL, the leader *reviews* each row: it computes the expiries again from the stored batches, and
-plans a Sorting that moves the records whose expiry differs to new rows.
+A waiting row stores one expiry for all of its records, where 0 means never. Bit n of its `bits`
+stands for the offset `base_offset + n`. When a policy changes the TTL, the leader *reviews* each
+row: it computes the expiries again from the stored batches, and plans a Sorting, a command that
+moves the records whose expiry differs. Each RecordGroup of a Sorting becomes a new row.
 
 A turn, which is the queue's part of one log entry, either reviews or leases. The review takes every
 turn while it finds expired records, which must not be delivered. After that, the two alternate.
@@ -34,7 +35,7 @@ _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is g
 _GROUPS_MAX = 256  # in one turn
 _REVIEW_EVERY = 2  # turns, once the review finds no more expired records
 _ALL_BITS = -1  # includes the records that a turn in flight adds to a row
-_TIMES = FEATURES["delay"] | FEATURES["ttl"]
+_OWN_TIMES = FEATURES["delay"] | FEATURES["ttl"]  # marks a batch whose records set these themselves
 
 
 class _Scope(Enum):
@@ -46,6 +47,9 @@ class _Scope(Enum):
 
 class TtlReview:
     """Reviews the rows of one queue. It is true while it has work.
+
+    A row is pending until all of its records have been reviewed. Its Sorting then stays planned
+    until the review's next turn, which makes the row pending again if the Sorting was not applied.
 
     The log does not say whether an earlier leader has finished its review. A new one therefore
     reviews the rows that would outlive the TTL of a policy, and those that would expire too soon.
@@ -87,8 +91,9 @@ class TtlReview:
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
         """Notes a new row, whose records may have been leased or in a turn when the TTL changed."""
-        has_returned = row.history.delivery_count and row.base_offset < self._changed_at_offset
-        if has_returned and row.history.expires_at_ms:
+        was_delivered = row.history.delivery_count > 0
+        predates_change = row.base_offset < self._changed_at_offset
+        if was_delivered and predates_change and row.history.expires_at_ms:
             self._pending[row_id] = _ALL_BITS, _Scope.EXACT
             self._may_find_expired = True
         elif self._is_by_policy and not _is_deferred(row) and self._outlives_ttl(row, now_ms):
@@ -140,24 +145,21 @@ class TtlReview:
             del self._pending[row_id]
             return ()
         bits &= row.bits
-        moved: dict[int, int] = {}  # bits by their new expiry
-        for stored, in_batch in until_miss(self._reader.split(row.base_offset, bits)):
-            for at_ms, records in self._expiries(row, stored, in_batch):
+        bits_by_expiry: dict[int, int] = {}  # bits by their new expiry
+        for stored, batch_bits in until_miss(self._reader.split(row.base_offset, bits)):
+            for at_ms, record_bits in self._expiries(row, stored, batch_bits):
                 if _has_changed(row.history.expires_at_ms, at_ms, scope):
-                    moved[at_ms] = moved.get(at_ms, 0) | records
-            # Expired records are about to be dropped, so one row is enough for all of them.
-            expired = [at_ms for at_ms in moved if 0 < at_ms <= now_ms]
-            if len(expired) > 1:
-                moved[max(expired)] = sum(map(moved.pop, expired))
-            bits ^= in_batch
-            if len(moved) >= groups_max or not has_time():
+                    bits_by_expiry[at_ms] = bits_by_expiry.get(at_ms, 0) | record_bits
+            _merge_expired(bits_by_expiry, now_ms)
+            bits ^= batch_bits
+            if len(bits_by_expiry) >= groups_max or not has_time():
                 break
         if bits:
             self._pending[row_id] = bits, scope
         else:
             del self._pending[row_id]
-        sorting = _sorting(row_id, row, moved)
-        if moved:
+        sorting = _sorting(row_id, row, bits_by_expiry)
+        if bits_by_expiry:
             self._planned.append((sorting, scope))
         return sorting.groups
 
@@ -177,7 +179,7 @@ class TtlReview:
         if not at_ms:
             return False
         oldest = self._reader.find(row.base_offset + first_bit(row.bits))
-        if self._ttl_ms is None or row_features(oldest) & _TIMES:
+        if self._ttl_ms is None or row_features(oldest) & _OWN_TIMES:
             return True
         return at_ms < oldest.append_time_ms + self._ttl_ms - _SLACK_MS
 
@@ -185,30 +187,42 @@ class TtlReview:
         """Returns whether the row lasts longer than a TTL that begins at this time."""
         if self._ttl_ms is None:
             return False
-        return not 0 < row.history.expires_at_ms <= from_ms + self._ttl_ms + _SLACK_MS
+        expires_at_ms = row.history.expires_at_ms
+        expires_in_time = 0 < expires_at_ms <= from_ms + self._ttl_ms + _SLACK_MS
+        return not expires_in_time
 
     def _expiries(self, row: Waiting, stored: RecordRow, bits: int) -> Iterable[tuple[int, int]]:
         """Returns the correct expiries of the row's records in one batch, each with its bits."""
-        if row_features(stored) & _TIMES:
+        if row_features(stored) & _OWN_TIMES:
             shift = row.base_offset - stored.base_offset
             places = list(offsets_of(shift, bits))  # the positions of the records in the batch
             columns = self._reader.columns(stored)
-            records = [1 << (place - shift) for place in places]
+            record_bits = [1 << (place - shift) for place in places]
         else:  # No record has a delay or TTL of its own, so the first one stands for all.
             places = [0]
             columns = Columns()
-            records = [bits]
+            record_bits = [bits]
         self._reader.budget.spend(RECORD_US * len(places))
         ttl_ms = None if self._rules is None else self._rules.ttl_ms_of(stored.append_time_ms)
-        times = declared_expiries_ms(stored.append_time_ms, columns, places, ttl_ms)
-        return zip(times, records, strict=True)
+        expiries_ms = declared_expiries_ms(stored.append_time_ms, columns, places, ttl_ms)
+        return zip(expiries_ms, record_bits, strict=True)
+
+
+def _merge_expired(bits_by_expiry: dict[int, int], now_ms: int) -> None:
+    """Combines all past expiries into the latest of them. Those records are about to be dropped, so
+    one row is enough. No record has two expiries, so the sum of the bits is their union."""
+    expired = [at_ms for at_ms in bits_by_expiry if 0 < at_ms <= now_ms]
+    if len(expired) > 1:
+        bits_by_expiry[max(expired)] = sum(map(bits_by_expiry.pop, expired))
 
 
 def _has_changed(old_ms: int, new_ms: int, scope: _Scope) -> bool:
     """Returns whether records must move from one expiry to another. 0 means never."""
     old = old_ms or inf
     new = new_ms or inf
-    return new < old - _SLACK_MS or (scope is _Scope.EXACT and new > old + _SLACK_MS)
+    is_earlier = new < old - _SLACK_MS
+    is_later = new > old + _SLACK_MS
+    return is_earlier or (is_later and scope is _Scope.EXACT)
 
 
 def _is_deferred(row: Waiting) -> bool:
@@ -216,10 +230,10 @@ def _is_deferred(row: Waiting) -> bool:
     return bool(row.due_at_ms and not row.history.delivery_count)
 
 
-def _sorting(row_id: int, row: Waiting, groups: dict[int, int]) -> Sorting:
+def _sorting(row_id: int, row: Waiting, bits_by_expiry: dict[int, int]) -> Sorting:
     history = row.history
     moved = (
         RecordGroup(bits, history.priority, expires_at_ms=at_ms, tenant=history.tenant)
-        for at_ms, bits in groups.items()
+        for at_ms, bits in bits_by_expiry.items()
     )
     return Sorting(row.base_offset, row.bits.bit_length(), tuple(moved), source=row_id)
