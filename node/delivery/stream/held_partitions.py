@@ -169,7 +169,8 @@ class HeldPartitions:
             await asyncio.sleep(RETRY_S)
 
     async def _try_reclaim_all(self, timeout_s: float) -> dict[int, RequestRefused]:
-        """Returns the error of each partition that remains RECLAIMING."""
+        """Returns the error of each partition that remains RECLAIMING, in their original order."""
+        partitions = self.reclaiming()
         errors: dict[int, RequestRefused] = {}
 
         async def attempt(partition: int) -> None:
@@ -178,8 +179,8 @@ class HeldPartitions:
             except RequestRefused as refused:
                 errors[partition] = refused
 
-        await ask_all(self.reclaiming(), attempt, comes_last=self._member.lacks_leader)
-        return errors
+        await ask_all(partitions, attempt, comes_last=self._member.lacks_leader)
+        return {partition: errors[partition] for partition in partitions if partition in errors}
 
     async def _reclaim_one(self, partition: int, timeout_s: float) -> None:
         owned = await self._request_ownership(partition, timeout_s)

@@ -134,8 +134,10 @@ class StreamSession(ConsumerSession):
         if not self._is_steady():
             return None
         membership = self._poller.heartbeat_keys()
+        if membership is None:
+            return None
         ownerships = self._renewal.heartbeat_keys()
-        if membership is None or ownerships is None:
+        if ownerships is None:
             return None
         return membership + ownerships
 

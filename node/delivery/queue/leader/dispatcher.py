@@ -110,6 +110,8 @@ class Dispatcher:
             self._run_soon()
         elif not self.has_ended:
             self._requests.add_lingering(number, on_timeout=self._run_lingering)
+        else:
+            self._requests.acks_only.discard(number)
 
     def _defer_turn(self, number: int, outcomes: asyncio.Future[bytes]) -> None:
         """Requests a deferred turn for a queue that has a consumer, and is therefore busy."""
