@@ -6,7 +6,10 @@ final, and a letter without a route waits too.
 
 A letter's *place* is its position among the dead letters of its source. Sets of letters are
 integers, in which bit n stands for place n. A RoutePlan has the destinations of one attempt, and a
-Transit remembers their answers across attempts.
+Transit remembers their answers across attempts. An *obstacle* is an error that makes letters wait.
+
+Replicated queues get their letters through `PartitionCopies`, which recognizes repeats. The others,
+such as exclusive queues, get them *published* like a client's messages.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from node.partition.offset_bits import offsets_of
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
 
 # The queue is full, or can never store the record. An operator can fix any other refusal.
-_FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
+_FINAL_REASONS = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
 
 
 @dataclass(eq=False)
@@ -56,15 +59,15 @@ class DeadLetterRouter:
     async def _publish(self, plan: RoutePlan, transit: Transit) -> int:
         """Publishes the letters to the queues that need that, such as exclusive ones. Returns the
         bits of those letters."""
-        queues = _queues_to_publish_to(plan, transit)
-        if not queues:
+        queues_by_place = _queues_to_publish_to(plan, transit)
+        if not queues_by_place:
             return 0
         copies = []
-        for place, receivers in queues.items():
+        for place, receivers in queues_by_place.items():
             record = plan.letters[place].record
             copies.append(LetterCopy(record.SerializeToString(), receivers, bool(record.dedup_id)))
         answers = await self.exchanges().copy_letters(plan.namespace, plan.exchange, copies)
-        for (place, receivers), refusals in zip(queues.items(), answers, strict=True):
+        for (place, receivers), refusals in zip(queues_by_place.items(), answers, strict=True):
             for queue in receivers:
                 key = DestinationKey(queue.storage_id)
                 if (refused := refusals.get(queue.storage_id)) is None:
@@ -72,7 +75,7 @@ class DeadLetterRouter:
                 else:
                     self._note_refusal(plan, transit, key, 1 << place, refused)
             await self.copies.spend(RECORD_US * len(receivers))
-        return sum(1 << place for place in queues)
+        return sum(1 << place for place in queues_by_place)
 
     def _note_refusal(
         self,
@@ -98,12 +101,17 @@ class DeadLetterRouter:
         """Counts the letters that have ended. The publisher has counted those that it routed."""
         routed = plan.routed & ~outcome.waiting
         self.counters.routed_messages += (routed & ~published).bit_count()
-        final = offsets_of(0, routed & ~plan.retried)
-        self.counters.routed_dead_letters += sum(not plan.letters[n].has_expired for n in final)
+        # Letters that only go to delay queues for a retry, or have expired, are not counted here.
+        not_retried = offsets_of(0, routed & ~plan.retried)
+        unexpired = [place for place in not_retried if not plan.letters[place].has_expired]
+        self.counters.routed_dead_letters += len(unexpired)
         unroutable = outcome.dropped & ~plan.routed
-        if not unroutable:
-            return
+        if unroutable:
+            self._report_unroutable(plan, unroutable)
+
+    def _report_unroutable(self, plan: RoutePlan, unroutable: int) -> None:
         self.counters.lost_dead_letters += unroutable.bit_count()
+        # If the exchange does not exist, a stand-in gives the event its name.
         exchange = plan.catalog.exchange(plan.namespace, plan.exchange) or StoredExchange(
             namespace=plan.namespace, name=plan.exchange, kind=ExchangeKind.DIRECT
         )
@@ -112,28 +120,30 @@ class DeadLetterRouter:
 
 
 def _is_final(refused: RequestRefused) -> bool:
-    return refused.reason in _FINAL and not refused.error.retriable
+    return refused.reason in _FINAL_REASONS and not refused.error.retriable
 
 
 def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[ReceivingQueue]]:
     """Returns the queues by the place of each letter. Letters with the same queues share a list.
 
-    These queues cannot recognize a new leader's repeat, so they wait for unavailable partitions.
+    These queues cannot recognize a repeat, which a new leader would send for any letter that still
+    waits. A letter is therefore postponed while one of its replicated destinations is unavailable.
     """
     postponed = 0
-    audiences: dict[int, list[ReceivingQueue]] = {}
+    queues_by_letters: dict[int, list[ReceivingQueue]] = {}
     for key, destination in plan.destinations.items():
         bits = transit.unanswered(key, destination.bits)
         if (obstacle := transit.obstacles.get(key)) is not None:
             if destination.topic is not None and not _is_final(obstacle):
                 postponed |= bits
         elif bits and destination.queue is not None:
-            audiences.setdefault(bits, []).append(destination.queue)
-    queues: dict[int, list[ReceivingQueue]] = {}
-    for bits, receivers in audiences.items():
+            queues_by_letters.setdefault(bits, []).append(destination.queue)
+    queues_by_place: dict[int, list[ReceivingQueue]] = {}
+    for bits, receivers in queues_by_letters.items():
         for place in offsets_of(0, bits & ~postponed):
-            queues[place] = queues[place] + receivers if place in queues else receivers
-    return dict(sorted(queues.items()))
+            earlier = queues_by_place.get(place)
+            queues_by_place[place] = receivers if earlier is None else earlier + receivers
+    return dict(sorted(queues_by_place.items()))
 
 
 def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
@@ -153,9 +163,12 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
         transit.no_route = _no_route(plan)
         obstacle = obstacle or transit.no_route
     if waiting and plan.machine_version < features.DEAD_LETTER_OUTCOMES:
-        waiting = plan.bits  # Such a machine settles letters only in the order of their numbers.
+        # An older state machine settles letters only in the order of their numbers, so all wait.
+        waiting = plan.bits
     ended = plan.bits & ~waiting
-    return Outcome(ended & transit.kept, ended & ~transit.kept, waiting, obstacle)
+    kept = ended & transit.kept
+    dropped = ended & ~transit.kept
+    return Outcome(kept, dropped, waiting, obstacle)
 
 
 def _no_route(plan: RoutePlan) -> RequestRefused:

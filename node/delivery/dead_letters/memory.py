@@ -1,7 +1,8 @@
 """Dead-letters the records that no partition stores, which a crash therefore loses.
 
 These are the dead letters of exclusive queues, and the messages that REJECT_PUBLISH_DLX refuses.
-This process numbers them, so that a partition recognizes a repeat.
+This process numbers them, so that a partition recognizes a repeat. A *route* is a dead-letter
+exchange with an optional routing key. Each route has a buffer, which a task sends batch by batch.
 """
 
 from __future__ import annotations
@@ -111,8 +112,12 @@ class MemoryLetters:
         )
 
     def admit(self, dispatchers: DispatcherRegistry, local: LocalReplica, append: Append) -> bool:
-        """Implements AppendGate. Refuses a batch that would overfill a queue, and dead-letters its
-        records if the queue says so."""
+        """Applies the queues' length limits to a batch. It implements AppendGate.
+
+        Returns True if the batch may be proposed, and False if it must wait. If it would overfill a
+        queue, this raises RequestRefused, and dead-letters the refused records if the queue says
+        so. A batch with an `origin` consists of dead letters itself.
+        """
         verdict = dispatchers.admit(local, append)
         if isinstance(verdict, bool):
             return verdict
@@ -120,31 +125,35 @@ class MemoryLetters:
         settings = leader.settings()
         will_repeat = self._will_repeat(append.origin)
         if append.origin and settings.admits_excess_letters and not will_repeat:
-            return True
+            return True  # A refusal would lose these letters.
         rules = settings.rules
         assert rules is not None
-        keeps_refused = rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+        dead_letters_refused = rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
         # The refusal aborts a transaction, none of whose records may appear anywhere.
-        is_kept = (
-            keeps_refused and overflow.refused and append.transaction is None and not will_repeat
+        must_dead_letter = (
+            dead_letters_refused
+            and overflow.refused
+            and append.transaction is None
+            and not will_repeat
         )
-        names = self.names_of(leader.queue.subscription_id) if is_kept else None
+        names = self.names_of(leader.queue.subscription_id) if must_dead_letter else None
         if names is not None and rules.dead_letter_exchange is not None:
             route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
             refused = records_in(append)[: overflow.refused]
-            self.submit(*names, refused, queues_pb2.DEATH_REASON_MAXLEN, route)
+            namespace, queue = names
+            self.submit(namespace, queue, refused, queues_pb2.DEATH_REASON_MAXLEN, route)
         raise overflow.refusal()
 
     def _will_repeat(self, origin: DeadLetterOrigin | None) -> bool:
         """Returns whether a batch comes from a queue that offers it again after a refusal."""
         catalog = self.router.catalog
-        row = catalog.subscription_by_id(origin.subscription_id) if origin else None
-        source = None if row is None else catalog.topic(row.topic)
-        if row is None or source is None:
+        subscription = catalog.subscription_by_id(origin.subscription_id) if origin else None
+        source = None if subscription is None else catalog.topic(subscription.topic)
+        if subscription is None or source is None:
             return False
         if held_for(catalog, source.name) is not None:
             return True
-        return settings_with_policies(catalog, row).is_at_least_once(
+        return settings_with_policies(catalog, subscription).is_at_least_once(
             catalog.counters.machine_version
         )
 
@@ -153,13 +162,13 @@ class MemoryLetters:
     ) -> None:
         """Routes one batch, with as many attempts as it takes."""
         namespace, route = key
-        sizes = (one.size - _RECORD_OVERHEAD_BYTES for one in pending)
+        sizes = (entry.size - _RECORD_OVERHEAD_BYTES for entry in pending)
         count = batch_length(sizes, BATCH_RECORDS, BATCH_BYTES)
         batch = {place: pending.popleft() for place in range(count)}
         source = f"{self._process} to {route.exchange!r} with {route.routing_key!r}"
         origin = DeadLetterOrigin(source, 0, "", self._next_number)
         self._next_number += count
-        transit = Transit()
+        transit = Transit()  # remembers across attempts which destinations have which letters
         failures = 0
         while True:
             outcome = await self._attempt(namespace, route, batch, origin, transit)
@@ -191,7 +200,7 @@ class MemoryLetters:
     ) -> Outcome:
         catalog = self.router.catalog
         version = catalog.counters.machine_version
-        letters = {place: one.letter for place, one in batch.items()}
+        letters = {place: entry.letter for place, entry in batch.items()}
         plan = RoutePlan(catalog, namespace, route.exchange, letters, version)
         plan.uses_publisher = version < features.ROUTED_LETTERS
         transit.obstacles.clear()

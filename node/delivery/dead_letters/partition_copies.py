@@ -1,4 +1,12 @@
-"""Stores a batch of routed dead letters in the partitions of its replicated destinations."""
+"""Stores a batch of routed dead letters in the partitions of its replicated destinations.
+
+A letter's *place* is its position among the dead letters of its source. Sets of letters are
+integers, in which bit n stands for place n. The `origin` numbers the letters, so that a partition
+ignores a repeat. A `Transit` remembers the destinations' answers across attempts.
+
+Small topics can share one Raft group, their *host*. Partitions that get the same letters in the
+same host are served by one request. Every other partition gets a request of its own.
+"""
 
 from __future__ import annotations
 
@@ -35,15 +43,16 @@ _BATCH_US = 300  # to send and store a batch, without its records
 
 
 class _Share(NamedTuple):
-    """Names the letters for one partition, those of them that are delayed, and the shared group
-    that can store them with those of other partitions, or 0."""
+    """The letters that one partition has yet to get."""
 
     bits: int
-    delayed: int
-    host_id: int
+    delayed: int  # those of `bits` that have passed a delayed exchange
+    host_id: int  # 0 if the partition needs a request of its own
 
 
 class _Part(NamedTuple):
+    """One partition of a destination."""
+
     destination: DestinationKey
     partition: TargetPartition
 
@@ -66,7 +75,7 @@ class PartitionCopies:
         """Waits until the node's work budget allows this much."""
         # Concurrent senders take turns, or they would all resume in the same iteration.
         async with self._turn:
-            await self.work().run(cost for cost in (cost_us,))
+            await self.work().run(cost for cost in (cost_us,))  # a job of a single step
 
     async def store_all(
         self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit
@@ -74,23 +83,30 @@ class PartitionCopies:
         """Notes the stored copies and the failures in `transit`. Returns the bits of the copies
         that full queues have refused."""
         shares = await self._shares(plan, origin, transit)
-        records = {place: one.record.SerializeToString() for place, one in plan.letters.items()}
-        is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records.values())))
+        records = {
+            place: letter.record.SerializeToString() for place, letter in plan.letters.items()
+        }
+        # A wide fan-out passes through `window`, which limits the copies in flight.
+        extra_bytes = (len(shares) - 1) * sum(map(len, records.values()))
+        is_paced = is_wide(len(shares), extra_bytes)
         # The queues of a fanout share one batch.
         batch_for = lru_cache(1)(partial(_batch_of_letters, records, exchange_field(plan.exchange)))
 
         async def store_together(parts: list[_Part]) -> None:
+            """Stores equal shares in their host, and removes the confirmed ones from `shares`."""
             share = shares[parts[0]]
             batch = batch_for(share.bits, share.delayed)
-            at_once = self.groups().copies_max(len(batch))
-            for first in range(0, len(parts), at_once):
-                some = parts[first : first + at_once]
-                request = _copies_request(some, replace(origin, bits=share.bits), batch)
+            chunk_size = self.groups().copies_max(len(batch))
+            for first in range(0, len(parts), chunk_size):
+                chunk = parts[first : first + chunk_size]
+                request = _copies_request(chunk, replace(origin, bits=share.bits), batch)
                 fan_out = plan.exchange if is_paced else None
-                for at in await self._store_copies(share.host_id, request, fan_out):
-                    transit.note_stored(some[at].destination, shares.pop(some[at]).bits)
+                for index in await self._store_copies(share.host_id, request, fan_out):
+                    stored_part = chunk[index]
+                    transit.note_stored(stored_part.destination, shares.pop(stored_part).bits)
 
-        async def store(part: _Part) -> int:
+        async def store_alone(part: _Part) -> int:
+            """Returns the letters that the partition has stored."""
             bits = shares[part].bits
             batch = batch_for(bits, shares[part].delayed)
             await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
@@ -99,10 +115,20 @@ class PartitionCopies:
                 response = await self.store.store(part.partition, replace(origin, bits=bits), batch)
             return int.from_bytes(response.stored_bits, "little")
 
-        # Whatever the groups have not confirmed is sent again, which its origin makes harmless.
         await ask_all(_equal_shares(shares), store_together)
+        # Shares that a host has not confirmed are sent again, which their origin makes harmless.
+        answers = await ask_all(list(shares), store_alone)
+        return self._note_answers(shares, answers, transit)
+
+    def _note_answers(
+        self,
+        shares: Mapping[_Part, _Share],
+        answers: Sequence[int | RequestRefused],
+        transit: Transit,
+    ) -> dict[DestinationKey, int]:
+        """Notes the answer to each share, and returns the letters that full queues have refused."""
         refused: dict[DestinationKey, int] = {}
-        for part, answer in zip(shares, await ask_all(list(shares), store), strict=True):
+        for part, answer in zip(shares, answers, strict=True):
             key = part.destination
             if isinstance(answer, RequestRefused):
                 is_deleted = self.router.is_deleted(part.partition.group_id)
@@ -130,12 +156,15 @@ class PartitionCopies:
                 continue
             transit.note_stored(key, stored)
             host_id = 0 if key.addressee else self._reachable_host(topic)
-            split = _split_by_partition(topic, plan.letters, bits & ~stored, origin.partition)
-            for number, some in split.items():
+            bits_by_partition = _split_by_partition(
+                topic, plan.letters, bits & ~stored, origin.partition
+            )
+            for number, partition_bits in bits_by_partition.items():
                 target = TargetPartition(
                     topic.group_ids[number], topic.partition_epoch, key.addressee
                 )
-                shares[_Part(key, target)] = _Share(some, some & ~destination.prompt, host_id)
+                delayed = partition_bits & ~destination.prompt
+                shares[_Part(key, target)] = _Share(partition_bits, delayed, host_id)
             await self.spend(RECORD_US * (bits.bit_count() if topic.partitions > 1 else 1))
         return shares
 
@@ -147,7 +176,7 @@ class PartitionCopies:
     async def _store_copies(
         self, host_id: int, request: AppendCopiesRequest, fan_out: str | None
     ) -> list[int]:
-        """Returns the places of the copies that are stored. Raises RequestRefused."""
+        """Returns the indexes of the request's copies that are stored. Raises RequestRefused."""
         count = len(request.numbers)
         size = len(request.batches[0])
         await self.spend(_BATCH_US + size // BYTES_PER_US)
@@ -159,8 +188,11 @@ class PartitionCopies:
     async def _stored_before_growth(
         self, topic: Topic, addressee: str, origin: DeadLetterOrigin, bits: int
     ) -> int:
-        """Returns the letters that the topic has already, since an earlier attempt may have placed
-        them by an earlier slot map. The fences of a growth refuse any that are still under way."""
+        """Returns the letters that a topic with added partitions has already.
+
+        An earlier attempt may have sent a letter to another partition than its key selects now. The
+        partitions refuse such an attempt if it is still under way.
+        """
         if not topic.growths:
             return 0
 
@@ -169,8 +201,8 @@ class PartitionCopies:
             return await self.store.stored(target, replace(origin, bits=bits))
 
         stored = 0
-        older = len(topic.growths[-1].boundary_offsets)
-        for answer in await ask_each(topic.group_ids[:older], ask):
+        partitions_before_growth = len(topic.growths[-1].boundary_offsets)
+        for answer in await ask_each(topic.group_ids[:partitions_before_growth], ask):
             stored |= answer
         return stored
 
@@ -197,16 +229,19 @@ def _equal_shares(shares: dict[_Part, _Share]) -> list[list[_Part]]:
     for part, share in shares.items():
         if share.host_id:
             parts.setdefault(share, []).append(part)
-    return [some for some in parts.values() if len(some) > 1]
+    return [equal_parts for equal_parts in parts.values() if len(equal_parts) > 1]
 
 
 def _batch_of_letters(
     records: Mapping[int, bytes], header: bytes, bits: int, delayed: int
 ) -> bytes:
-    copies = [
-        (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
-        for n in offsets_of(0, bits)
-    ]
+    """Builds a batch of the letters in `bits`. Appending the serialized field `header` to a
+    serialized record adds it to that record."""
+    copies = []
+    for place in offsets_of(0, bits):
+        is_delayed = (delayed >> place) & 1
+        record = delayed_copy(records[place]) if is_delayed else records[place]
+        copies.append(record + header)
     return batch_of(copies)
 
 

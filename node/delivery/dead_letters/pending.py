@@ -1,4 +1,9 @@
-"""Decides which records of a dead-letter topic still await an operator."""
+"""Decides which records of a dead-letter topic still await an operator.
+
+A record stops being *pending* when it is redriven (sent back to its source) or purged, or when the
+queues that consume the topic have settled it. Sets of records are integers, in which bit n stands
+for the offset `first + n`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,8 @@ from node.store.metadata.topics.subscription_settings import queue_settings
 from node.store.replica.local import LocalReplica
 from quorumq.v1.messaging_pb2 import StartPosition
 
-_UNION_BITS_MAX = 200_000  # Offsets times queues. Statistics count every partition periodically.
+# The limit on offsets times queues for an exact count, which statistics request periodically.
+_UNION_BITS_MAX = 200_000
 
 
 class PendingLetters:
@@ -38,8 +44,8 @@ class PendingLetters:
         with_settled: bool = False,
     ) -> None:
         self._machine = machine = local.store.machine
-        self._queues: list[Queue] = []
-        self._first_offset = 0  # No queue was responsible for the records below it.
+        self._queues: list[Queue] = []  # those that decide what is settled
+        self._first_offset = 0  # The records below it are pending whatever the queues have done.
         if subscription:
             row = catalog.subscription_by_name(local.topic, subscription)
             queue = None if row is None else machine.queues.get(id_in(machine, row))
@@ -57,11 +63,12 @@ class PendingLetters:
     def among(self, first: int, count: int) -> int:
         """Returns the pending records of `count` offsets from `first` on, a bit each."""
         machine = self._machine
-        bits = machine.stored_bits(first, count) & machine.redrives.present(first, count)
-        pending = run_bits(0, min(count, max(0, self._first_offset - first)))
+        present = machine.stored_bits(first, count) & machine.redrives.present(first, count)
+        before_queues = min(count, max(0, self._first_offset - first))
+        unsettled = run_bits(0, before_queues)
         for queue in self._queues:
-            pending |= _unsettled(queue, first, count)
-        return bits & pending
+            unsettled |= _unsettled(queue, first, count)
+        return present & unsettled
 
     def next_candidate(self, offset: int) -> int:
         """Skips the records from `offset` on that all queues have settled."""
@@ -76,7 +83,8 @@ class PendingLetters:
         before_queues = machine.count_records(0, self._first_offset)
         if before_queues:
             before_queues = max(0, before_queues - departed_records(machine, self._first_offset))
-        if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
+        # Only a partition that has received dead letters has origins, and is worth an exact count.
+        if len(self._queues) > 1 and not machine.origins.is_empty:
             first = self.next_candidate(max(self._first_offset, machine.first_offset))
             span = max(0, machine.stable_offset - first)
             if span * len(self._queues) <= _UNION_BITS_MAX:
@@ -91,6 +99,7 @@ def departed_records(machine: PartitionMachine, end: int) -> int:
     if not machine.redrives.is_used:
         return 0
     departed = machine.redrives.departed
+    # A hole is a range of offsets whose records are no longer stored.
     in_holes = sum(
         departed.count(hole.first_offset, hole.next_offset)
         for hole in machine.holes
@@ -103,25 +112,26 @@ def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscri
     if named := named_subscriptions(catalog, topic):
         return named
     unfiltered = []
-    for row in catalog.queues_of(topic.number):
-        settings = queue_settings(row.settings)
+    for subscription in catalog.queues_of(topic.number):
+        settings = queue_settings(subscription.settings)
         if not settings.filter and not settings.subject_filter:
-            unfiltered.append(row)
+            unfiltered.append(subscription)
     return unfiltered
 
 
-def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue) -> int:
+def _start_of(local: LocalReplica, topic: Topic, subscription: Subscription, queue: Queue) -> int:
     """Returns the first offset that the subscription has received."""
-    start = StartPosition.FromString(row.start)
+    start = StartPosition.FromString(subscription.start)
     if start.HasField("time_ms"):
-        return _offset_at(local, min(start.time_ms, row.created_at_ms), queue)
-    if start.HasField("earliest") or topic.was_added_after(local.partition, row):
+        return _offset_at(local, min(start.time_ms, subscription.created_at_ms), queue)
+    if start.HasField("earliest") or topic.was_added_after(local.partition, subscription):
         return 0
     if start.HasField("offset"):
         return start.offset
+    # The subscription started at the end of the partition, as it was at its creation.
     if queue.number >= RESTORED_QUEUE_NUMBER_MIN:
         return 0  # An earlier release has restored it, and has not kept the time of its start.
-    return _offset_at(local, row.created_at_ms, queue)
+    return _offset_at(local, subscription.created_at_ms, queue)
 
 
 def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
@@ -130,6 +140,7 @@ def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
     store = local.store
     offset = store.offset_appended_at(time_ms)
     if store.machine.time_corrections:
+        # A queue's number is the index of the log entry that opened it.
         return min(offset, store.offset_after_entry(queue.number))
     return offset
 
@@ -139,13 +150,21 @@ def _unsettled(queue: Queue, first: int, count: int) -> int:
     is itself passing on as dead letters."""
     bits = queue.settled.unsettled(first, run_bits(0, count))
     if bits and queue.cancelled:
-        offsets = queue.cancelled if len(queue.cancelled) < count else range(first, first + count)
-        places = [n - first for n in offsets if 0 <= n - first < count and n in queue.cancelled]
-        bits &= ~bits_at(places, count)
+        bits &= ~_cancelled(queue, first, count)
     if not bits:
         return 0
     for row in queue.dead_letters.values():
         if leaving := within(row, first, count):
-            shift = row.base_offset - first
+            shift = row.base_offset - first  # A row's bits count from its own base offset.
             bits &= ~(leaving << shift if shift >= 0 else leaving >> -shift)
     return bits
+
+
+def _cancelled(queue: Queue, first: int, count: int) -> int:
+    """Returns the bits of the cancelled records. It iterates over the smaller of the two sets."""
+    offsets = range(first, first + count)
+    candidates = queue.cancelled if len(queue.cancelled) < count else offsets
+    places = [
+        offset - first for offset in candidates if offset in offsets and offset in queue.cancelled
+    ]
+    return bits_at(places, count)

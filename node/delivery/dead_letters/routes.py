@@ -100,8 +100,7 @@ class Destination:
 class RoutePlan:
     """Describes where one attempt sends `letters`, which are keyed by their places (transit.py).
 
-    `routed` has the bits of those that reach any queue, even one whose filter excludes them, and
-    `retried` of those that go only to delay queues.
+    `resolve` fills in `destinations` and the three sets of letters after it.
 
     During an upgrade to features.ROUTED_LETTERS, `uses_publisher` sends letters to replicated
     queues as earlier releases did, so that their dedup ids match.
@@ -115,13 +114,14 @@ class RoutePlan:
     is_at_least_once: bool = False
     uses_publisher: bool = False
     destinations: dict[DestinationKey, Destination] = field(default_factory=dict)
-    bits: int = 0
-    routed: int = 0
-    retried: int = 0
+    bits: int = 0  # all letters
+    routed: int = 0  # those that reach any queue, even one whose filter excludes them
+    retried: int = 0  # those that go only to delay queues
 
     async def resolve(self, exchanges: Exchanges) -> None:
         """Fills in the destinations. Raises RequestRefused."""
-        # Most letters share a cached route, which is therefore examined only once.
+        # Most letters get the same cached list of queues. They are grouped by its `id`, so that it
+        # is examined only once. `routes` keeps each list alive, so that no id is reused.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         bits_by_route: dict[tuple[int, frozenset[str]], int] = {}
         for place, letter in self.letters.items():
@@ -135,9 +135,9 @@ class RoutePlan:
             routes[id(queues)] = queues
             route_key = id(queues), letter.skipped
             bits_by_route[route_key] = bits_by_route.get(route_key, 0) | (1 << place)
-        for (route, skipped), bits in bits_by_route.items():
+        for (route_id, skipped), bits in bits_by_route.items():
             self.bits |= bits
-            await exchanges.work.run(self._add_route(routes[route], skipped, bits))
+            await exchanges.work.run(self._add_route(routes[route_id], skipped, bits))
 
     def _add_route(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], bits: int
@@ -154,27 +154,28 @@ class RoutePlan:
             yield _QUEUE_US
             if queue.name in skipped:
                 continue
-            if not queue.topic_id:
+            is_in_memory = not queue.topic_id
+            if is_in_memory:
                 self.routed |= bits
                 self._add(queue, None, bits)
                 continue
             if (topic := catalog.topic_by_id(queue.topic_id)) is None:
                 raise destination_deleted()
-            row = catalog.subscription_by_name(topic.number, queue.subscription or "")
+            subscription = catalog.subscription_by_name(topic.number, queue.subscription or "")
             addressee = ""
             if topic.name in skipped_topics:
-                if row is None or self.machine_version < features.ROUTED_LETTERS:
-                    continue
-                addressee = row.subscription_id
-            wanted = bits
-            if row is not None and not row.is_placeholder:
-                settings = settings_with_policies(catalog, row)
+                if subscription is None or self.machine_version < features.ROUTED_LETTERS:
+                    continue  # The copy cannot be addressed.
+                addressee = subscription.subscription_id
+            accepted = bits
+            if subscription is not None and not subscription.is_placeholder:
+                settings = settings_with_policies(catalog, subscription)
                 if settings.delay_ms is not None:
                     delay_queues += 1
-                wanted = yield from self._matching(settings, bits)
+                accepted = yield from self._matching(settings, bits)
             self.routed |= bits
             is_published = not addressee and self._is_published(topic)
-            self._add(queue, None if is_published else topic, wanted, addressee)
+            self._add(queue, None if is_published else topic, accepted, addressee)
         if delay_queues == len(queues):
             self.retried |= bits
 
@@ -203,13 +204,16 @@ class RoutePlan:
         return matching
 
     def _is_published(self, topic: Topic) -> bool:
-        """Returns whether the letters go to this topic as earlier releases sent them. After the
-        upgrade, those that the publisher cannot store are exempt."""
-        if not self.uses_publisher or self.machine_version < features.ROUTED_LETTERS:
-            return self.uses_publisher
+        """Returns whether the letters go to this topic as published messages, as in earlier
+        releases. After the upgrade, the topic must also deduplicate them and accept them all."""
+        if not self.uses_publisher:
+            return False
+        if self.machine_version < features.ROUTED_LETTERS:
+            return True
         settings = settings_of(topic)
         has_keys = all(letter.record.HasField("key") for letter in self.letters.values())
-        return settings.machine.dedup_window_count > 0 and (has_keys or not settings.compaction)
+        accepts_all = has_keys or not settings.compaction  # A compacted topic requires keys.
+        return settings.machine.dedup_window_count > 0 and accepts_all
 
 
 def destination_deleted() -> RequestRefused:

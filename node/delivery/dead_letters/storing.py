@@ -3,6 +3,9 @@
 The batch's origin names the source queue and numbers the letters, by which the partition recognizes
 a repeat. Letters for a dead-letter topic have consecutive numbers. For letters that an exchange has
 routed, bit n of `origin.bits` stands for `origin.number` + n.
+
+A standby cluster that mirrors this one must copy the steps of a move in order. Each of the two
+partitions therefore records a dependency on the other's log index.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ class LetterStore:
         response = await router.ask(
             target.group_id, self._operation, request, Deadline(_ASK_TIMEOUT_S)
         )
+        # The sender is looked up again, since it may have lost its leadership during the call.
         if (sender := self._mirrored_sender(origin)) is not None:
             await depend_on(router.catalog, sender, target.group_id, response.index)
         return response
@@ -83,8 +87,10 @@ class LetterStore:
         """Returns the partition that the letters leave, if a standby may follow it."""
         router = self._router
         catalog = self._router.catalog
-        row = catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
-        topic = None if row is None else catalog.topic(row.topic)
+        subscription = (
+            catalog.subscription_by_id(origin.subscription_id) if catalog.is_mirrored else None
+        )
+        topic = None if subscription is None else catalog.topic(subscription.topic)
         if topic is None:
             return None
         if (sender := router.led_here(router.group_id(topic, origin.partition))) is None:
@@ -93,22 +99,18 @@ class LetterStore:
 
     async def stored(self, target: TargetPartition, origin: DeadLetterOrigin) -> int:
         """Returns those of `origin.bits` that the partition has. Raises RequestRefused."""
-        return int.from_bytes((await self.store(target, origin, b"")).stored_bits, "little")
+        response = await self.store(target, origin, b"")  # An empty batch only asks.
+        return int.from_bytes(response.stored_bits, "little")
 
     async def _store_here(
         self, local: LocalReplica, request: pb.DeadLettersRequest
     ) -> pb.DeadLettersResponse:
-        origin = DeadLetterOrigin(
-            f"{request.topic_id} for {request.addressee}".removesuffix(" for "),
-            request.partition,
-            request.subscription_id,
-            request.first_number,
-            int.from_bytes(request.bits, "little"),
-        )
-        version = features.ROUTED_LETTERS if origin.bits else features.QUEUES
+        origin = _origin_of(request)
+        is_routed = origin.bits != 0
+        version = features.ROUTED_LETTERS if is_routed else features.QUEUES
         await self._router.ensure_machine_version(local, version)
         await depend_on_sender(self._router.catalog, local, request)
-        if not origin.bits:
+        if not is_routed:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.
             append, _ = await in_turns(ingest_steps(request.batch, LIMITS, has_producer=False))
             append.features = append.features & ~SCHEDULED
@@ -128,28 +130,47 @@ class LetterStore:
     async def _enqueue(
         self, local: LocalReplica, origin: DeadLetterOrigin, request: pb.DeadLettersRequest
     ) -> int:
-        """Stores the routed letters that are new and fit. Returns how many did not fit."""
+        """Stores the routed letters that are new and fit. Returns how many did not fit.
+
+        A queue with a length limit refuses a batch as a whole. Its `overflow` says how many of the
+        first letters would fit, or else how many it rejects. The loop offers the former alone, or
+        skips the latter, and then continues with all that remain.
+        """
         refused = 0
-        fitting = origin.bits.bit_count()
-        while bits := origin.bits & ~refused & ~local.store.machine.origins.stored(origin):
-            # All remaining letters are offered, unless the last refusal has said how many fit.
-            offered = lowest(bits, min(fitting, bits.bit_count()))
-            append = await _append(request, origin, offered)
-            fitting = bits.bit_count()
+        offer_max = origin.bits.bit_count()
+        while True:
+            remaining = origin.bits & ~refused & ~local.store.machine.origins.stored(origin)
+            if not remaining:
+                break
+            offered = lowest(remaining, min(offer_max, remaining.bit_count()))
+            append = await _append_command(request, origin, offered)
+            offer_max = remaining.bit_count()
             try:
                 await store_once(self._router, local, append, self._disk, self._gate)
             except RequestRefused as refusal:
                 if (overflow := overflow_of(refusal.error)) is None:
                     raise
                 if overflow.fitting:
-                    fitting = overflow.fitting
+                    offer_max = overflow.fitting
                 else:
-                    refused |= lowest(bits, overflow.refused)
+                    refused |= lowest(remaining, overflow.refused)
                 await asyncio.sleep(0)
         return refused.bit_count()
 
 
-async def _append(request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits: int) -> Append:
+def _origin_of(request: pb.DeadLettersRequest) -> DeadLetterOrigin:
+    """Each addressee gets its own copy of a letter. It is part of the source's name, so that the
+    partition does not take one copy for a repeat of another."""
+    source = f"{request.topic_id} for {request.addressee}".removesuffix(" for ")
+    bits = int.from_bytes(request.bits, "little")
+    return DeadLetterOrigin(
+        source, request.partition, request.subscription_id, request.first_number, bits
+    )
+
+
+async def _append_command(
+    request: pb.DeadLettersRequest, origin: DeadLetterOrigin, bits: int
+) -> Append:
     """Returns the command that stores some of the request's routed letters."""
     batch = request.batch
     if bits != origin.bits:

@@ -196,9 +196,8 @@ class HostedGroup:
     async def delete(self, deadline: Deadline) -> None:
         async with self._saving:
             await self._delete_from_store()
-            while (
-                self.catalog_object is not None
-            ):  # An attempt does nothing if the revision has changed.
+            # An attempt does nothing if the revision has changed.
+            while self.catalog_object is not None:
                 revision = await self._fenced_revision(deadline)
                 await self._objects.delete(partial(self._object_at, revision), deadline)
             self._saved_changes = self.machine.changes

@@ -1,8 +1,10 @@
 """Tracks what a shared session holds in one partition, and merges its settlements into ranges.
 
+A *shared session* leases records for several consumers on this node. Their settlements wait in
+`unsent`, move to the request `in_flight`, and are *confirmed* when the leader answers it.
+
 A partition is *paused*, and gets no credit, while records return to its queue. The pause ends when
 they are back and the leader is *quiet*: its report shows that no further lease is on its way.
-leader/settle_calls.py in `queue` describes the columns of a request.
 """
 
 from __future__ import annotations
@@ -33,6 +35,8 @@ _ACTIONS: dict[Disposition, dict[str, Any]] = {
 
 Action = Disposition | tuple[str, bytes]  # A pair is the reason and the headers of a rejection.
 UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
+_LEASE_AND_ACTION = itemgetter(0, 1)
+_OFFSET = itemgetter(2)
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +52,8 @@ class PartitionHoldings:
     """Sends one request at a time, so that settlements take effect in order and grow with load.
 
     `delivered` counts the records that consumers have yet to settle. `queued` and `confirmed` count
-    settlements since the session began.
+    settlements since the session began, so the nth one has been answered once `confirmed` >= n.
+    The session queues the settlements, and sets the fields of a pause.
     """
 
     def __init__(self, partition: int) -> None:
@@ -63,8 +68,10 @@ class PartitionHoldings:
         self._in_flight_records = 0
         # While the partition is paused, this is the number of ticks that it has waited.
         self.paused_ticks: int | None = None
-        self.is_returning = False  # Arrivals would overtake records that were given back.
-        # `queued` before and after some settlements, and what to call if they may be lost.
+        # While this is set, arriving records go back too, or they would overtake returned ones.
+        self.is_returning = False
+        # Each is (`queued` before some settlements, `queued` after them, a callback). The callback
+        # runs if a request with any of those settlements fails to take full effect.
         self.watchers: deque[tuple[int, int, Callable[[], None]]] = deque()
 
     @property
@@ -78,24 +85,32 @@ class PartitionHoldings:
         """Returns the leased records of a delivery, and their average size."""
         data = decompressed(delivery.batch)
         batch = RecordBatch.FromString(data)
-        base = delivery.base_offset
+        base_offset = delivery.base_offset
         records = batch.records.records
-        deltas = batch.offset_deltas
-        offsets = [base + delta for delta in deltas] if deltas else range(base, base + len(records))
+        deltas = batch.offset_deltas  # empty if the offsets are consecutive
+        offsets = (
+            [base_offset + delta for delta in deltas]
+            if deltas
+            else range(base_offset, base_offset + len(records))
+        )
         lease = HeldLease(self, delivery.lease_id, 0)
         messages: list[SourcedMessage] = []
         for leased in delivery.ranges:
-            count = leased.delivery_count
+            delivery_count = leased.delivery_count
             chosen = slice(bisect_left(offsets, leased.first), bisect_right(offsets, leased.last))
             messages += [
-                SourcedMessage(record, count, (lease, offset))
+                SourcedMessage(record, delivery_count, (lease, offset))
                 for record, offset in zip(records[chosen], offsets[chosen], strict=True)
             ]
         lease.record_bytes = len(data) // max(1, len(messages)) + 1
         return messages, lease.record_bytes
 
     def next_request(self) -> own.SettleRequest:
-        """Moves unsent settlements into `in_flight`, in the form in which the leader takes them."""
+        """Moves unsent settlements into `in_flight`, in the form in which the leader takes them.
+
+        `settled` and `returned` are flat lists of integers. An entry of `returned` has five, ending
+        with two zeros for neither a failed attempt nor a delay. `undelivered` has their indexes.
+        """
         records = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
         request = self.in_flight = own.SettleRequest()
         entries = [self.unsent.popleft() for _ in range(records)]
@@ -147,8 +162,8 @@ class PartitionHoldings:
 def _by_lease(entries: Iterable[UnsentSettlement]) -> dict[tuple[int, Action], list[int]]:
     """Returns the offsets by lease and action."""
     by_lease: dict[tuple[int, Action], list[int]] = {}
-    for key, same in groupby(entries, itemgetter(0, 1)):
-        by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
+    for key, neighbours in groupby(entries, _LEASE_AND_ACTION):
+        by_lease.setdefault(key, []).extend(map(_OFFSET, neighbours))
     return by_lease
 
 

@@ -1,7 +1,8 @@
 """Lets the consumers of a queue share a session until a message group appears.
 
-Leaders assign message groups to sessions, so each consumer then needs its own. Most queues never
-see a group, and a session for each of a thousand consumers is expensive.
+A *message group* is a set of messages that must all go to one consumer. Leaders assign groups to
+sessions, so each consumer then needs its own. Most queues never see a group, and a session for each
+of a thousand consumers is expensive. Each `ReplicatedSource` has one session.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class UngroupedConsumers:
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
-        self.members: dict[MovableSource, None] = {}
+        self.members: dict[MovableSource, None] = {}  # the consumers that still use `shared`
         self._moving = KeyedTasks(self.tasks, "move consumers")
         self.shared.on_groups = self._groups_appeared
 
@@ -61,7 +62,12 @@ class UngroupedConsumers:
 
 
 class MovableSource:
-    """Implements `MessageSource` for one consumer, whose messages may come from two sessions."""
+    """Implements `MessageSource` for one consumer, whose messages may come from two sessions.
+
+    `_current` delivers its messages: first the shared source, and after `move` a private one. The
+    private source is `_joining` while the consumer attaches to it. `detach` clears `_receiver`, and
+    can happen during any await.
+    """
 
     def __init__(self, consumers: UngroupedConsumers) -> None:
         self._consumers = consumers
@@ -76,7 +82,7 @@ class MovableSource:
         await self._current.attach(receiver, is_exclusive=is_exclusive)
         if self._receiver is not None:
             self._consumers.members[self] = None
-            self._shared.changed()
+            self._shared.changed()  # A group may have appeared before it became a member.
 
     async def move(self) -> bool:
         """Moves the consumer to a private source. Returns False if that must be tried again.
@@ -92,7 +98,8 @@ class MovableSource:
             if self._receiver is not None and not refused.error.retriable:
                 self.detach(receiver)
                 receiver.cancelled(refused)
-            return self._receiver is None
+            is_detached = self._receiver is None
+            return is_detached
         finally:
             self._joining = None
         if self._receiver is not None:
@@ -146,6 +153,7 @@ class MovableSource:
     def enlist(
         self, receipts: Sequence[Any], disposition: Disposition
     ) -> Iterator[AckRequest | None]:
+        """Lends messages to a transaction, and merges the requests of both sources into one."""
         with ExitStack() as stack:
             requests = []
             for source, its_receipts in self._by_source(receipts):

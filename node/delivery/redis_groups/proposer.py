@@ -46,7 +46,7 @@ _FEW_RUNS = 16  # An XACK with fewer runs of ids is as cheap as a read of new en
 _SCANNED_ENTRIES_MAX = 4_000_000
 _REPLACED_CONSUMERS_MAX = 5
 _SCANS = (_Step.KIND_READ_HISTORY, _Step.KIND_DELETE_CONSUMER, _Step.KIND_RELEASE)
-_REFRESH_S = 0.25
+_REFRESH_S = 0.25  # for the queue's scheduler to find the ready entries before a read
 _CURSOR_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
 
 
@@ -71,7 +71,7 @@ class StepProposer:
         """Proposes as many queued steps as one command may carry, and resolves their futures."""
         steps = list[pb.GroupStep]()
         futures = []
-        work = 0.0
+        work = 0.0  # as a fraction of what one command may cause
         while queued and len(steps) < _COMMAND_STEPS_MAX and work < 1:
             local, step, future = queued.popleft()
             if not future.done():  # Otherwise its caller has been cancelled.
@@ -98,8 +98,9 @@ class StepProposer:
         """Adds to the steps what the state machine cannot look up, and replicates them."""
         store = local.store
         queue = leader.queue
-        reads = [s for s in steps if s.kind == _Step.KIND_READ_NEW]
+        reads = [step for step in steps if step.kind == _Step.KIND_READ_NEW]
         for step in steps:
+            # XCLAIM with FORCE may name entries that are not pending, whose offsets are unknown.
             if step.force and step.entries.ms:
                 step.entries.offsets[:] = await _offsets(local, leader, step.entries)
         if reads and needs_scheduler(leader):
@@ -108,6 +109,8 @@ class StepProposer:
                     await leader.refresh()
         if leader.has_ended or not store.leader_term:
             raise NotLeader("the queue has another leader")
+
+        # Nothing below waits before the proposal, so the window matches the queue's state.
         for step in steps:
             if _sets_last_id(step):
                 _add_position(local, step)
@@ -126,17 +129,20 @@ class StepProposer:
             add_stream_facts(leader, change.stream)
         if any(step.mode == _Step.MODE_ACKED for step in steps):
             add_needed_offset(self._router, local, change)
-        has_moved = steps[-1].kind in _CURSOR_MOVES
-        if has_moved:
-            local.moves_back()
-        next_row_id = queue.next_id
+
+        moves_cursor = steps[-1].kind in _CURSOR_MOVES  # Such a step is always the last.
+        if moves_cursor:
+            local.moves_back()  # Retention must keep consumed entries until it is applied.
+        next_row_id = queue.next_id  # It changes if the command adds rows to the queue.
         command = ChangeGroup(store.stamp(), change.SerializeToString())
         try:
             reply = await propose(local, command)
         except RequestRefused as refused:  # The machine has no other reason to refuse.
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the group was deleted") from refused
         assert isinstance(reply, GroupChanged), f"{reply!r} to a ChangeGroup"
-        if has_moved:
+
+        # The command has bypassed the queue's leader, which serves the other protocols.
+        if moves_cursor:
             leader.changed()
         elif not leader.is_idle or queue.next_id != next_row_id:
             leader.sync_from_state()
@@ -148,7 +154,7 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
     """Returns the cost of a step, as a fraction of the work that one command may cause."""
     group = leader.queue.group
     entries = step.entries
-    count = step.count + len(entries.ms)
+    count = step.count + len(entries.ms)  # `ms` has the first half of each id that the step names.
     if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
         runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
         if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
@@ -158,6 +164,7 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
         is_claiming_read = step.kind == _Step.KIND_READ_NEW and step.HasField("min_idle_ms")
         if is_claiming_read or step.kind in _SCANS:
             work += group.pending.count / _SCANNED_ENTRIES_MAX
+        # In a full group, a new consumer replaces another. Each step of the command may add one.
         is_crowded = len(group.consumers) + _COMMAND_STEPS_MAX > SESSIONS_MAX
         if is_crowded and group.consumers.get(step.consumer) is None:
             work += 1 / _REPLACED_CONSUMERS_MAX
@@ -170,9 +177,9 @@ async def _offsets(local: LocalReplica, leader: QueueLeader, entries: pb.EntryCo
     ids = list(ids_of(entries))
     pending = filter(None, map(group.pending.get, ids)) if group is not None else ()
     offsets = {entry.id: entry.offset for entry in pending}
-    others = [entry_id for entry_id in ids if entry_id not in offsets]
-    found = await index.offsets_of_ids(local.store, others)
-    offsets.update(zip(others, found, strict=True))
+    other_ids = [entry_id for entry_id in ids if entry_id not in offsets]
+    other_offsets = await index.offsets_of_ids(local.store, other_ids)
+    offsets.update(zip(other_ids, other_offsets, strict=True))
     return [offsets[entry_id] for entry_id in ids]
 
 

@@ -2,6 +2,9 @@
 
 An id may be in the remote store. Reading it raises NotCached, and the description starts again
 after a fetch. If the fetch fails, `may_fetch` becomes false, and local state gives an estimate.
+
+A group is a queue subscription. It `is_shared` if anything else has taken records from it, so
+that the group's own counters do not cover all deliveries.
 """
 
 from __future__ import annotations
@@ -80,16 +83,22 @@ def _describe(
         info.first_pending.CopyFrom(id_message(next(pending.scan()).id))
         info.last_pending.CopyFrom(id_message(pending.last_id))
     if seen is not None:
-        counts = dict(pending.by_consumer)  # The group may change between steps.
-        for consumer in sorted(group.consumers, key=lambda consumer: consumer.name):
-            info.consumers.add(
-                name=consumer.name,
-                pending=counts.get(consumer.number, 0),
-                seen_at_ms=max(consumer.seen_at_ms, seen.get(consumer.name, 0)),
-                active_at_ms=consumer.active_at_ms,
-            )
-            yield _CONSUMER_US
+        yield from _describe_consumers(group, seen, info)
     yield _GROUP_US
+
+
+def _describe_consumers(
+    group: StreamGroup, seen: Mapping[bytes, int], info: pb.GroupInfo
+) -> Steps[None]:
+    counts = dict(group.pending.by_consumer)  # The group may change between steps.
+    for consumer in sorted(group.consumers, key=lambda consumer: consumer.name):
+        info.consumers.add(
+            name=consumer.name,
+            pending=counts.get(consumer.number, 0),
+            seen_at_ms=max(consumer.seen_at_ms, seen.get(consumer.name, 0)),
+            active_at_ms=consumer.active_at_ms,
+        )
+        yield _CONSUMER_US
 
 
 def _last_delivered_id(
@@ -101,24 +110,28 @@ def _last_delivered_id(
     keeps them in waiting rows. The group's own `last_id` can then be too high.
     """
     last_id = group.last_id or 0
-    first_undelivered = cursor = queue.cursor
-    rows = list(queue.waiting.values())
-    for start in range(0, len(rows), _ROWS_PER_STEP):
-        chunk = rows[start : start + _ROWS_PER_STEP]
-        first_undelivered = min(
-            first_undelivered, *(row.base_offset + first_bit(row.bits) for row in chunk)
-        )
-        yield len(chunk)
+    cursor = queue.cursor
+    first_undelivered = yield from _first_undelivered_offset(queue)
+    has_waiting = first_undelivered < cursor
     if not may_fetch and first_undelivered <= store.machine.local_offset:
-        return last_id if first_undelivered == cursor else 0
-    is_ahead = first_undelivered < cursor and last_id >= (
-        index.id_at(store, first_undelivered) or 0
-    )
-    if not (is_ahead or group.is_shared):
+        return 0 if has_waiting else last_id  # The ids are unavailable, and 0 is always safe.
+    is_too_high = has_waiting and last_id >= (index.id_at(store, first_undelivered) or 0)
+    if not (is_too_high or group.is_shared):
         return last_id
     offset = index.last_live_offset(store.machine, first_undelivered)
     preceding_id = 0 if offset is None else index.id_at(store, offset) or 0
-    return preceding_id if is_ahead else max(last_id, preceding_id)
+    return preceding_id if is_too_high else max(last_id, preceding_id)
+
+
+def _first_undelivered_offset(queue: Queue) -> Steps[int]:
+    """Returns the lowest offset in a waiting row, or else the queue's cursor."""
+    offset = queue.cursor
+    rows = list(queue.waiting.values())
+    for start in range(0, len(rows), _ROWS_PER_STEP):
+        chunk = rows[start : start + _ROWS_PER_STEP]
+        offset = min(offset, *(row.base_offset + first_bit(row.bits) for row in chunk))
+        yield len(chunk)
+    return offset
 
 
 def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.PendingPage:
@@ -143,15 +156,16 @@ def pending_page(queue: Queue, query: pb.PendingQuery, now_ms: int) -> pb.Pendin
 
 
 def _selected(group: StreamGroup, query: pb.PendingQuery, now_ms: int) -> Iterable[Pending]:
+    """Returns the pending entries that the query names, or else those in its range of ids."""
     if query.HasField("entries"):
         return filter(None, map(group.pending.get, dict.fromkeys(ids_of(query.entries))))
-    number = None
+    consumer_number = None
     if query.HasField("consumer"):
         if (consumer := group.consumers.get(query.consumer)) is None:
             return ()
-        number = consumer.number
+        consumer_number = consumer.number
     stamp_max = idle_stamp_max(now_ms, query.min_idle_ms) if query.min_idle_ms else ANY_STAMP
-    found = group.pending.scan(
-        id_of(query.first), id_of(query.last), consumer=number, stamp_max=stamp_max
+    entries = group.pending.scan(
+        id_of(query.first), id_of(query.last), consumer=consumer_number, stamp_max=stamp_max
     )
-    return islice(found, query.count)
+    return islice(entries, query.count)

@@ -6,6 +6,10 @@ them, but they are ready for delivery. Fresh entries follow from the cursor on.
 
 A group that has read everything may also take entries ahead, from an XADD that is still
 replicating. That saves one Raft round.
+
+A *message group* is unrelated to a consumer group: its records must all go to one consumer, as in
+JMS. A batch *needs classification* if the scheduler must first examine its records, as for a filter
+or a delay. A window ends before either.
 """
 
 from __future__ import annotations
@@ -41,15 +45,16 @@ WINDOW_BATCHES = 500
 WAIT_S = 2.5  # of one call for blocked readers; the router abandons an attempt after 3 s
 _WAITING_MAX = 1_000
 _COMPRESSION_RATIO = 8  # an estimate
+_SEQUENCES = 1 << 64  # An entry's id is one integer: ms * _SEQUENCES + seq.
 
 
 def add_stream_facts(leader: QueueLeader, message: pb.StreamFacts) -> None:
     facts = index.facts(leader.reader.store, leader.reader.lookup, needs_first_id=False)
     message.length = facts.length
     message.entries_added = facts.entries_added
-    message.first_id.ms, message.first_id.seq = divmod(facts.first_id, 1 << 64)
-    message.last_id.ms, message.last_id.seq = divmod(facts.last_id, 1 << 64)
-    message.max_deleted_id.ms, message.max_deleted_id.seq = divmod(facts.max_deleted_id, 1 << 64)
+    message.first_id.ms, message.first_id.seq = divmod(facts.first_id, _SEQUENCES)
+    message.last_id.ms, message.last_id.seq = divmod(facts.last_id, _SEQUENCES)
+    message.max_deleted_id.ms, message.max_deleted_id.seq = divmod(facts.max_deleted_id, _SEQUENCES)
 
 
 def entry_bytes(row: RecordRow) -> int:
@@ -80,8 +85,10 @@ def count_readable(leader: QueueLeader, min_idle_ms: int | None = None) -> tuple
     backlog = leader.scheduler.backlog
     count = queue.backlog_records(store.machine.stable_offset)
     if queue.waiting:
-        count -= max(0, queue.waiting_records - backlog.ready.records - backlog.suspects.records)
+        not_ready = queue.waiting_records - backlog.ready.records - backlog.suspects.records
+        count -= max(0, not_ready)
     if min_idle_ms is not None and queue.group is not None and count <= 0:
+        # The read may claim a pending entry instead. The loop sees only the longest idle one.
         for oldest in idle_entries(StepContext(store.machine, queue, queue.group), ANY_STAMP, 1):
             due_ms = oldest.delivered_at_ms + min_idle_ms - store.stamp().wall_time_ms
             if oldest.consumer and due_ms > 0:
@@ -98,16 +105,16 @@ def is_stopped_by_group(leader: QueueLeader, catalog: TopicCatalog) -> bool:
     unrestricted = pb.ReadWindow()
     plan_window(leader, 1, allowed, catalog)
     plan_window(leader, 1, unrestricted, None)
-    return len(allowed.rows or allowed.fresh.offsets) < len(
-        unrestricted.rows or unrestricted.fresh.offsets
-    )
+    allowed_count = len(allowed.rows or allowed.fresh.offsets)
+    unrestricted_count = len(unrestricted.rows or unrestricted.fresh.offsets)
+    return allowed_count < unrestricted_count
 
 
 def _before_groups(
     leader: QueueLeader, catalog: TopicCatalog | None, row: RecordRow, offsets: Sequence[int]
 ) -> Sequence[int]:
     """Returns the offsets up to the first record of a message group, which no Redis consumer can
-    own. A subscription that JMS clients cannot address has only the promises of Redis."""
+    own. Groups are ignored in a subscription that neither enables them nor is a named queue."""
     groups = leader.scheduler.groups
     if catalog is None or not offsets or not groups.detect_in(row):
         return offsets
@@ -149,6 +156,7 @@ def _add_waiting(
         return room_bytes
 
     def in_order(rows: ReadyRows) -> Iterator[tuple[int, int, int, int, int]]:
+        """Yields two sort keys for each row, and then its id, base offset and ready bits."""
         for row_id, ready_bits in rows.bits_by_row():
             if (row := waiting.get(row_id)) is None:
                 continue
@@ -190,32 +198,34 @@ def _add_fresh(
     window.fresh.SetInParent()
     last_id = None if queue.group is None else queue.group.last_id
     offsets = window.fresh.offsets
-    rows = leader.reader.scan(first)
-    batches = 0
-    while (row := next(rows, None)) is not None:
+    scan = leader.reader.scan(first)
+    batch_count = 0
+    while (batch := next(scan, None)) is not None:
         if offsets:
-            batches += 1
-        if len(offsets) == count or room_bytes <= 0 or batches == WINDOW_BATCHES:
+            batch_count += 1
+        if len(offsets) == count or room_bytes <= 0 or batch_count == WINDOW_BATCHES:
             return False
-        ids = index.row_ids(store, row)
-        base = row.base_offset
-        live = index.live_offsets(machine, row, first, machine.stable_offset)
-        if live and last_id and not offsets and ids[live[0] - base] <= last_id:
-            # The group was set to an id that the stream had not reached.
+        ids = index.row_ids(store, batch)
+        base = batch.base_offset
+        live_offsets = index.live_offsets(machine, batch, first, machine.stable_offset)
+        if live_offsets and last_id and not offsets and ids[live_offsets[0] - base] <= last_id:
+            # The group was set to an id that the stream had not reached. Restart the scan once,
+            # after that id.
             first = min(index.offset_after(store, last_id), machine.stable_offset)
             window.first_offset = first
-            rows = leader.reader.scan(first)
+            scan = leader.reader.scan(first)
             last_id = None
             continue
-        if needs_classification(row_features(row), settings):
+        if needs_classification(row_features(batch), settings):
             return False
-        _check_cached(leader, row)
-        taken = live[: min(count - len(offsets), 1 + room_bytes // entry_bytes(row))]
-        taken = _before_groups(leader, catalog, row, taken)
+        _check_cached(leader, batch)
+        fitting = 1 + room_bytes // entry_bytes(batch)
+        taken = live_offsets[: min(count - len(offsets), fitting)]
+        taken = _before_groups(leader, catalog, batch, taken)
         offsets.extend(taken)
         add_ids(window.fresh, index.ids_at(ids, base, taken))
-        room_bytes -= len(taken) * entry_bytes(row)
-        if len(taken) < len(live):
+        room_bytes -= len(taken) * entry_bytes(batch)
+        if len(taken) < len(live_offsets):
             return False
     return True
 

@@ -1,5 +1,8 @@
 """Times out silent stream consumers, both as owners of partitions and as members of a group.
 
+A partition's leader times its *owner*, the consumer that reads it (`OwnerTimeouts`). The
+subscription's coordinator times the *members* among whom it divides the partitions (`TimedGroup`).
+
 The heartbeats between nodes renew a timeout by its key (liveness/). The key is a hash of all that
 the consumer's node and the leader must agree on, such as the assignment. After a change on either
 side the keys differ, so the heartbeat is not confirmed, and the session asks the leader.
@@ -33,7 +36,7 @@ def member_key(
 
 
 class Ownership(NamedTuple):
-    """Identifies an owner under one leader, each of which gives it a full timeout."""
+    """Identifies an owner under one leader. A change of any field starts a new, full timeout."""
 
     subscription_id: str
     generation: int
@@ -54,6 +57,7 @@ class OwnerTimeouts:
         self._router = router
         self._node = node
         self._on_expiry = on_expiry
+        # The Raft groups whose owners or leader may have changed. The replicas add to it.
         self._due = router.attention.owners_due
         self._running: dict[int, dict[Ownership, ConsumerTimeout]] = {}  # by Raft group
         router.watch_read_only(lambda: self._due.update(router.attention.supervised))
@@ -74,15 +78,19 @@ class OwnerTimeouts:
         changed."""
         while self._due:
             group_id, _ = self._due.popitem()
-            former = self._running.pop(group_id, {})
-            for local in self._router.led_among([group_id]):
-                for subscription_id, owner in local.store.machine.positions.owners.items():
-                    ownership = _ownership(local, subscription_id)
-                    timeout = former.pop(ownership, None)
-                    timeout = timeout or self._start(local, ownership, owner.timeout_ms)
-                    self._running.setdefault(group_id, {})[ownership] = timeout
-            for timeout in former.values():
-                self._node.cancel(timeout)
+            self._update_partition(group_id)
+
+    def _update_partition(self, group_id: int) -> None:
+        """Keeps the timeouts of unchanged owners, starts those of new ones and cancels the rest."""
+        former = self._running.pop(group_id, {})
+        for local in self._router.led_among([group_id]):  # empty unless this node leads it
+            for subscription_id, owner in local.store.machine.positions.owners.items():
+                ownership = _ownership(local, subscription_id)
+                timeout = former.pop(ownership, None)
+                timeout = timeout or self._start(local, ownership, owner.timeout_ms)
+                self._running.setdefault(group_id, {})[ownership] = timeout
+        for timeout in former.values():
+            self._node.cancel(timeout)
 
     def _start(
         self, local: LocalReplica, ownership: Ownership, timeout_ms: int, silent_ms: int = 0
@@ -93,6 +101,7 @@ class OwnerTimeouts:
         return self._node.start(key, timeout_ms, expire, silent_ms=silent_ms)
 
     def _expire(self, group_id: int, ownership: Ownership, timeout_ms: int) -> None:
+        """Reports a timeout, after checking that the ownership still exists under this leader."""
         self._due[group_id] = None
         self.follow_changes()
         running = self._running.get(group_id, {})
@@ -116,8 +125,8 @@ class TimedGroup(ConsumerGroup):
     """Reassigns the partitions of silent members shortly before their sessions expire, so that the
     next owners are already waiting.
 
-    After `on_departure`, the owner must call `remove_expired`. The members of a lost node thus
-    leave in one rebalance.
+    A timeout only calls `on_departure`, after which the coordinator must call `remove_expired`. The
+    members of a lost node thus leave in one rebalance.
     """
 
     def __init__(
@@ -173,4 +182,4 @@ class TimedGroup(ConsumerGroup):
     def _rebalance(self) -> None:
         super()._rebalance()
         for timeout in self._running.values():
-            timeout.needs_contact = True
+            timeout.needs_contact = True  # Each member must ask for its new assignment.

@@ -4,6 +4,9 @@ Credit is the part of the consumer's window that a leader may lease without aski
 partition is *starved* if its leader has asked this consumer for credit, because it has records that
 only some consumers may take. Credit is *promised* to a partition while it is being recalled from
 another one.
+
+The *demand pool* (demand.py) knows from the leaders' reports where records wait, and offers them to
+the consumers on this node. Records that a consumer *claims* are not offered to the others.
 """
 
 from __future__ import annotations
@@ -112,7 +115,8 @@ class CreditAllocator:
         return self.pool.renew(self, partition, held=held, window=window.records)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
-        """Implements `Waiter.offer`, with at most an even share of the window."""
+        """Moves credit to a partition where records wait, and returns how many of them it claims.
+        It uses at most one of `ways` equal parts of the window."""
         even_share = -(-self.window.records // ways)  # rounded up
         claimed = self._move(partition, min(records, even_share))
         if claimed > 0:
@@ -138,6 +142,7 @@ class CreditAllocator:
         if self._promised:
             self._keep_promises()
         if window.has_room:
+            # Joining the pool may call `offer` at once, so the order decides who gets credit first.
             if self._is_starved_next:
                 self._feed_starved()
             self.pool.add(self)
@@ -145,6 +150,7 @@ class CreditAllocator:
             self._spread(freed)
         else:
             self.pool.remove(self)
+        # Leaders must know whether a preferred consumer could move credit to them.
         if self.priority and not self.is_selective and len(self._spreading_order) > 1:
             spare = self.partitions if window.has_room else frozenset()
             if spare != self._announced:
@@ -155,7 +161,8 @@ class CreditAllocator:
         self.partitions = frozenset(self.window.credits.keys() - self._paused)
 
     def _move(self, target: int, records: int) -> int:
-        """Sends free credit, and recalls the rest from partitions that have no use for it."""
+        """Sends free credit, and recalls the rest from partitions that have no use for it. Returns
+        how much was sent or promised."""
         moved = self.window.allow(target, records)
         if moved == records or self.window.credits[target].is_recalling:
             return moved
@@ -166,7 +173,7 @@ class CreditAllocator:
             and credit.state.backlog == pb.BACKLOG_STATE_IDLE
             and not self.pool.has_supply(partition, self)
         ]
-        for _, partition in sorted(idle):
+        for _, partition in sorted(idle):  # the most unused credit first
             if recalled := self.window.recall(partition, records - moved):
                 self._promised[target] = self._promised.get(target, 0) + recalled
                 moved += recalled
@@ -182,8 +189,8 @@ class CreditAllocator:
                 self._promised[partition] -= sent
                 self._starved.pop(partition, None)
         if not any(credit.is_recalling for credit in self.window.credits.values()):
-            broken, self._promised = self._promised, {}
-            for partition, records in broken.items():
+            unmet, self._promised = self._promised, {}
+            for partition, records in unmet.items():
                 if records:
                     self.pool.release_claim(partition, records)
 
@@ -202,14 +209,14 @@ class CreditAllocator:
 
         The one that freed the credit comes first, as the likeliest to receive the next records.
         """
-        even = max(1, self.window.records // len(self._spreading_order))
+        even_share = max(1, self.window.records // len(self._spreading_order))
         if freed is not None:
             partition, settled = freed
-            self._top_up(partition, max(even, settled))
+            self._top_up(partition, max(even_share, settled))
         for partition in self._spreading_order:
             if self.window.free_records <= 0:
                 return
-            self._top_up(partition, even)
+            self._top_up(partition, even_share)
 
     def _top_up(self, partition: int, level: int) -> None:
         if partition in self.partitions:

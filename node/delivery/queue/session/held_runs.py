@@ -1,4 +1,8 @@
-"""Maps offsets to leases for a member of a Kafka share group, which settles records by offset."""
+"""Maps offsets to leases for a member of a Kafka share group, which settles records by offset.
+
+A *run* is a range of consecutive offsets, including `first` and `last`. Functions that return
+`Steps` are generators: they yield estimated microseconds, so that the caller can pause.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from node.v1 import wire_pb2 as wire
 _REJECTED = "the consumer rejected the record"
 _RUNS_PER_STEP = 1_000
 _RUN_US = 3
+# These read `first` and `last` of a HeldRun.
 _FIRST = itemgetter(0)
 _LAST = itemgetter(1)
 
@@ -74,6 +79,7 @@ class HeldRuns:
         start, end = self._span(run.first, run.last)
         runs = self._runs
         added = [run]
+        # The outermost of the replaced runs keep the parts that reach beyond the new one.
         if start < end and runs[start].first < run.first:
             added.insert(0, runs[start]._replace(last=run.first - 1))
         if start < end and runs[end - 1].last > run.last:
@@ -97,26 +103,27 @@ class HeldRuns:
         held, it removes nothing and returns None."""
         start, end = self._span(settlements[0].first, settlements[-1].last)
         pending = self._runs[start:end][::-1]  # a stack, with the lowest offsets on top
-        kept = list[HeldRun]()
+        still_held = list[HeldRun]()
         taken = Taken()
         for count, (first, last, disposal) in enumerate(settlements, 1):
-            missing = last - first + 1
+            unheld_records = last - first + 1
             while pending and pending[-1].first <= last:
-                begin, stop, lease_id, until = pending.pop()
-                if begin < first:
-                    kept.append(HeldRun(begin, min(stop, first - 1), lease_id, until))
-                if stop > last:
-                    pending.append(HeldRun(last + 1, stop, lease_id, until))
-                begin = max(begin, first)
-                stop = min(stop, last)
-                if begin <= stop:
-                    taken.append((HeldRun(begin, stop, lease_id, until), disposal))
-                    missing -= stop - begin + 1
-            if missing and disposal is not Disposal.SKIP:
+                run_first, run_last, lease_id, until = pending.pop()
+                # The part before the settlement stays, and the part after it may meet the next one.
+                if run_first < first:
+                    still_held.append(HeldRun(run_first, min(run_last, first - 1), lease_id, until))
+                if run_last > last:
+                    pending.append(HeldRun(last + 1, run_last, lease_id, until))
+                run_first = max(run_first, first)
+                run_last = min(run_last, last)
+                if run_first <= run_last:
+                    taken.append((HeldRun(run_first, run_last, lease_id, until), disposal))
+                    unheld_records -= run_last - run_first + 1
+            if unheld_records and disposal is not Disposal.SKIP:
                 return None
             if count % _RUNS_PER_STEP == 0:
                 yield _RUNS_PER_STEP * _RUN_US
-        self._runs[start:end] = kept + pending[::-1]
+        self._runs[start:end] = still_held + pending[::-1]
         return taken
 
     def _span(self, first: int, last: int) -> tuple[int, int]:
@@ -142,6 +149,9 @@ def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[o
     """Builds the request that settles these runs, in the columns of leader/settle_calls.py.
     `lease_ms` is the duration of renewals."""
     request = own.SettleRequest(subscription_id=subscription_id)
+    # `returned` has five integers per entry, of which the last two are 0 for neither a failed
+    # attempt nor a delay. `extended` has two. `undelivered` and `extended_ranges` refer to the
+    # index of the entry that is added next.
     for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
         count = last - first + 1
         if disposal is Disposal.UNSENT:

@@ -1,8 +1,11 @@
 """Lets a Pull wait for records on the node that serves it.
 
-Every long poll waits in the node's demand pool for a supply report. The oldest few are also
-*registered* at their partition's leader, which leases them new records without waiting to be asked
-(leader/registered_pulls.py).
+Leaders send *supply reports*, which say how many records wait. The node's *demand pool* offers
+those records to the waiting polls, which then ask that leader for them.
+
+The oldest few polls are also *registered* at their partition's leader, which leases them new
+records without waiting to be asked (leader/registered_pulls.py). A poll must *collect* those leases
+with its next request, or *withdraw* so that the leader releases them.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ class LongPoll:
         self.priority = 0
         self.is_selective = bool(self.request.consumer.selector)
         self._first_partition = min(self.partitions)
-        self._candidates: dict[int, bool] = {}  # by partition: whether the pool offered it
+        # The partitions to try next, each with whether records there are set aside for this poll.
+        self._candidates: dict[int, bool] = {}
         self._woken = asyncio.Event()
         self._is_waiting = False
 
@@ -56,10 +60,11 @@ class LongPoll:
             await self.pool.report_lost.wait()
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
+        """Takes on partitions that the topic has gained, which ends its registration for good."""
         self.partitions = self.partitions.union(partitions)
         if self.registrar is not None:
             self.registrar.remove(self, self._first_partition)
-            if not self.withdraw():
+            if not self.withdraw():  # It must collect any leases instead.
                 self.wake(self._first_partition, is_offered=True)
             self.registrar = None
         if self._is_waiting and not self._candidates:
@@ -71,10 +76,12 @@ class LongPoll:
         return self.registrar is None or self.registrar.withdraw(self)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
+        """Accepts the pool's offer, and returns how many records it claims."""
         self.wake(partition, is_offered=True)
         return self.request.records_max
 
     def offer_suspect(self, partition: int) -> bool:
+        """Accepts the offer of a record that may have crashed its last consumer."""
         self.wake(partition)
         return True
 
@@ -90,9 +97,9 @@ class LongPoll:
         if not self._candidates:
             self._woken.clear()
             self._is_waiting = True
-            self.pool.add(self)
+            self.pool.add(self)  # The pool may make an offer at once.
             if self.registrar is not None and not self._candidates:
-                self.withdraw()
+                self.withdraw()  # from an earlier wait
                 self.registrar.add(self, self._first_partition, until)
             try:
                 with suppress(TimeoutError):
@@ -104,7 +111,10 @@ class LongPoll:
                 if self.registrar is not None:
                     self.registrar.remove(self, self._first_partition)
         partition = next(iter(self._candidates), None)
-        return None if partition is None else (partition, self._candidates.pop(partition))
+        if partition is None:
+            return None
+        was_offered = self._candidates.pop(partition)
+        return partition, was_offered
 
 
 class PollRegistrar:
@@ -116,7 +126,8 @@ class PollRegistrar:
     def __init__(self, reporting: Container[int], send: Callable[[pb.ParkPull], None]) -> None:
         self._reporting = reporting
         self._send = send
-        # Both are by partition. The polls in line have the loop times at which they end.
+        # Both are by partition. A line has the polls that wait to be registered, oldest first, each
+        # with the loop time at which it ends.
         self._lines: defaultdict[int, OrderedDict[LongPoll, float]] = defaultdict(OrderedDict)
         self._registered: defaultdict[int, dict[LongPoll, None]] = defaultdict(dict)
 
@@ -141,6 +152,7 @@ class PollRegistrar:
         return partition in self._reporting
 
     def served(self, partition: int, session_id: str) -> None:
+        """Wakes the poll to which the leader has leased records."""
         for poll in self._registered[partition]:
             if poll.session_id == session_id:
                 poll.wake(partition, is_offered=True)

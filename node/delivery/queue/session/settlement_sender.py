@@ -3,6 +3,10 @@
 An acknowledgement travels over the session's link to the leader, where it can also renew credit.
 Other settlements are forwarded as separate calls (settlements.py). So is an acknowledgement whose
 link fails or does not answer, since repeating one is harmless.
+
+A `SettlementPlan` divides a Settle request by partition, into *rounds* that are sent one after
+another. A leader may *defer* an acknowledgement whose result nobody awaits, so that it shares a log
+entry with later ones.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ SETTLES_MAX = 1_000  # A consumer with this many unanswered Settle messages is n
 
 _FORWARD_TIMEOUT_S = 5.0  # Other results wait for a settlement, so it then fails.
 _REPEAT_DELAY_S = 0.25
-# These stand for the requests of `settle_directly`.
+# `settle_directly` has no Settle request, so one of these takes its place in `unanswered`.
 _DIRECT = pb.Settle()
 _DIRECT_DEFERRABLE = pb.Settle(may_defer=True)
 
@@ -76,7 +80,7 @@ class SettlementSender:
         plan = plan_settlements(
             self.node.router, self.topic, self.subscription_id, settle.settlements
         )
-        is_ack = all(one.HasField("ack") for one in settle.settlements)
+        is_ack = all(settlement.HasField("ack") for settlement in settle.settlements)
         self._note_settle(is_ack)
         self._send(settle, plan, is_ack=is_ack)
 
@@ -113,9 +117,15 @@ class SettlementSender:
     def _must_wait(self, settle: pb.Settle) -> bool:
         """Returns whether earlier settlements must be answered first. One without ranges covers
         what they leave of its lease, and forwarded requests may overtake each other."""
-        whole = {_lease(one) for one in settle.settlements if _is_whole_lease(one)}
-        earlier = (one for sent in self.unanswered.values() for one in sent.settlements)
-        return bool(whole) and any(_lease(one) in whole for one in earlier)
+        whole_leases = {
+            _lease(settlement) for settlement in settle.settlements if _is_whole_lease(settlement)
+        }
+        earlier = (
+            settlement for sent in self.unanswered.values() for settlement in sent.settlements
+        )
+        return bool(whole_leases) and any(
+            _lease(settlement) in whole_leases for settlement in earlier
+        )
 
     def _note_settle(self, is_ack: bool) -> None:
         """Tells the stream whether answers may wait for the consumer's next delivery."""
@@ -140,7 +150,7 @@ class SettlementSender:
             self.tasks.start(self._forward(number, plan, delay_s), name="settle")
             return
         self._on_links[number] = plan
-        self.node.heartbeats.due[self._repeat_late_acks] = None
+        self.node.heartbeats.due[self._repeat_late_acks] = None  # runs at the next heartbeat
         for partition, (only_round,) in plan.rounds.items():
             renews_credit = self.credit.renew(partition)
             # Credit that is neither renewed nor given up is needed at another partition.
@@ -200,7 +210,7 @@ class SettlementSender:
         plan = self._on_links.get(number)
         if plan is not None and not self._is_stopped:
             plan.record(partition, outcomes)
-            if not plan.rounds:
+            if not plan.rounds:  # All partitions have answered.
                 self._answer(number, self._on_links.pop(number))
 
     def _answer(self, number: int, plan: SettlementPlan) -> None:

@@ -22,7 +22,9 @@ from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb
 
-_CLAIM_S = 0.25  # then records that are still reported are offered to other waiters
+# Records that were offered to a waiter count as taken for this long. If they are still reported
+# then, they are offered to other waiters.
+_CLAIM_S = 0.25
 _LINGER_S = 1.0  # an unused pool is kept for the next long poll
 _PROBE_S = 1.0  # the interval of `take_probe`
 
@@ -37,8 +39,8 @@ class DemandPools:
 
     def __post_init__(self) -> None:
         self._feeds: dict[str, _SupplyFeed] = {}  # by subscription id
-        # By the Raft group of the topic's first partition.
-        self._of_first_group: dict[int, dict[_SupplyFeed, None]] = {}
+        # The same feeds, by the Raft group of their topic's first partition; see `_leader_changed`.
+        self._by_first_group: dict[int, dict[_SupplyFeed, None]] = {}
         self.router.watch_leaders(self._leader_changed, self._group_ids)
 
     @contextmanager
@@ -51,10 +53,10 @@ class DemandPools:
             feed = _SupplyFeed(self, subscription_id)
             self.tasks.start(self._run(topic, feed), name=f"supply {subscription_id}")
             self._feeds[subscription_id] = feed
-            self._of_first_group.setdefault(topic.group_ids[0], {})[feed] = None
+            self._by_first_group.setdefault(topic.group_ids[0], {})[feed] = None
         feed.add(topic, partitions)
         if not feed.users:
-            feed.changed.set()
+            feed.changed.set()  # This keeps an unused feed from ending.
         feed.users += 1
         try:
             yield feed.pool
@@ -88,32 +90,38 @@ class DemandPools:
                 await feed.run(links)
             finally:
                 del self._feeds[feed.subscription_id]
-                first = topic.group_ids[0]
-                del self._of_first_group[first][feed]
-                if not self._of_first_group[first]:
-                    del self._of_first_group[first]
+                first_group_id = topic.group_ids[0]
+                del self._by_first_group[first_group_id][feed]
+                if not self._by_first_group[first_group_id]:
+                    del self._by_first_group[first_group_id]
                 links.cancel()
 
     def _group_ids(self) -> list[int]:
         return [group_id for feed in self._feeds.values() for group_id in feed.partitions]
 
     def _leader_changed(self, group_id: int) -> None:
-        # Every deletion of a shared topic arrives here, and must not visit all feeds.
+        # A topic in a shared Raft group has an instance id in place of a group's. Every deletion of
+        # such a topic arrives here, and must not visit all feeds.
         is_instance = group_id >= FIRST_INSTANCE_ID
-        feeds = self._of_first_group.get(group_id, ()) if is_instance else self._feeds.values()
+        feeds = self._by_first_group.get(group_id, ()) if is_instance else self._feeds.values()
         for feed in feeds:
             if group_id in feed.partitions:
                 feed.changed.set()
 
 
 class _SupplyFeed:
-    """Feeds one pool, over one link per leader node."""
+    """Feeds one pool, over one link per leader node.
+
+    Whenever `changed` is set, `run` compares each partition's leader with the one in `_watched`,
+    and asks a new leader for reports. A partition whose link fails is removed from `_watched`, so
+    that the next pass asks again.
+    """
 
     def __init__(self, pools: DemandPools, subscription_id: str) -> None:
-        self.pool = DemandPool(self._claimed)
+        self.pool = DemandPool(self._start_claim_timer)
         self.registrar = PollRegistrar(self.pool.reporting, self._send_registration)
-        self.partitions: dict[int, int] = {}  # by group
-        self.users = 0
+        self.partitions: dict[int, int] = {}  # partition numbers by Raft group id
+        self.users = 0  # callers that are inside `DemandPools.join`
         self.next_probe_at = 0.0  # loop time
         self.changed = asyncio.Event()
         self._pools = pools
@@ -141,7 +149,7 @@ class _SupplyFeed:
                 self.changed.clear()
                 for group_id, partition in self.partitions.items():
                     self._watch(group_id, partition, links)
-                await asyncio.sleep(QUICK_RETRY_S)
+                await asyncio.sleep(QUICK_RETRY_S)  # A link that fails at once must not spin.
                 await wait_at_most(None if self.users else _LINGER_S, self.changed.wait())
                 if not (self.users or self.changed.is_set()):
                     return
@@ -161,14 +169,14 @@ class _SupplyFeed:
         node_id, _ = leadership
         if node_id not in self._links:
             link = self._links[node_id] = NodeLink(
-                node_id, self._pools.open_link(node_id), self._received, self._ended, links
+                node_id, self._pools.open_link(node_id), self._received, self._link_ended, links
             )
             link.send(open=pb.OpenConsumer(subscription_id=self.subscription_id))
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
     async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
         if response.HasField("detached"):
-            self._lost(link, response.detached.partition)
+            self._stop_watching(link, response.detached.partition)
         elif response.HasField("supply") and self._leads(link, response.supply.partition):
             is_first = response.supply.partition not in self.pool.reporting
             self.pool.report(response.supply)
@@ -181,10 +189,10 @@ class _SupplyFeed:
         node_id, _ = self._watched[request.partition]
         self._links[node_id].send(park=request)
 
-    def _ended(self, link: NodeLink) -> None:
+    def _link_ended(self, link: NodeLink) -> None:
         del self._links[link.node_id]
         for partition in list(self._watched):
-            self._lost(link, partition)
+            self._stop_watching(link, partition)
 
     def _leads(self, link: NodeLink, partition: int) -> bool:
         if partition not in self._watched:
@@ -192,12 +200,12 @@ class _SupplyFeed:
         node_id, _ = self._watched[partition]
         return node_id == link.node_id
 
-    def _lost(self, link: NodeLink, partition: int) -> None:
+    def _stop_watching(self, link: NodeLink, partition: int) -> None:
         if self._leads(link, partition):
             del self._watched[partition]
             self.pool.leader_lost(partition)
             if self.users:
                 self.changed.set()
 
-    def _claimed(self) -> None:
+    def _start_claim_timer(self) -> None:
         self._claim_timer.start(_CLAIM_S, self.pool.expire_claims)

@@ -1,11 +1,17 @@
 """Accounts for a consumer's window across the leaders of its partitions.
 
+The *window* limits the records and bytes that a consumer may hold. Each part of it is *held* by the
+consumer, *unused* credit at a leader, or *free*.
+
 A leader may grant records up to its credit without asking. The unused credit of all leaders plus
 the records that the consumer holds never exceeds the window. Recalled credit becomes free only
 when the leader answers, because records may already be on their way.
 
 Credit is counted in records, and each record brings its part of the free bytes. If large records
 use up the bytes first, the remaining records become free.
+
+A leader may ask for an *isolation*, a window of one record, before it delivers a *suspect*: a
+record that may have crashed its last consumer.
 """
 
 from __future__ import annotations
@@ -18,17 +24,20 @@ from node.v1 import consume_pb2 as pb
 
 @dataclass(slots=True)
 class PartitionCredit:
-    """The credit of one partition: its leader's last report, and the running totals of `records`
-    and bytes (`size`) that were allowed. `number` counts the Allow messages."""
+    """The credit of one partition.
 
-    state: pb.ConsumerState
-    records: int = 0
-    size: int = 0
-    number: int = 0
-    is_recalling: bool = False
+    Both sides exchange running totals: an Allow has all that the leader may give, and a report all
+    that it has given. The difference is the unused credit, and a lower total recalls some of it.
+    """
+
+    state: pb.ConsumerState  # the leader's last report
+    records: int = 0  # allowed in total
+    size: int = 0  # bytes allowed in total
+    number: int = 0  # of the latest Allow
+    is_recalling: bool = False  # The leader has yet to answer a recall. No Allow is sent meanwhile.
     unused_records: int = 0
     unused_size: int = 0
-    confirmed_isolation: int = 0
+    confirmed_isolation: int = 0  # the latest of the leader's numbered isolations that is confirmed
 
     def set_totals(self, records: int, size: int) -> None:
         self.records = records
@@ -36,6 +45,7 @@ class PartitionCredit:
         self.unused_records = records - self.state.given_records
         self.unused_size = size - self.state.given_bytes
         if self.unused_records <= 0 or self.unused_size <= 0:
+            # A leader needs both records and bytes, so the rest of either is of no use.
             self.unused_records = 0
             self.unused_size = 0
 
@@ -58,6 +68,8 @@ class CreditWindow:
         self._isolations = 0  # leaders that have reduced the window to one record
         self._unreported = set(self.may_hold)
         self._lost: dict[int, PartitionCredit] = {}  # see `leader_lost`
+        # These are sums over `credits` and `_lost`. To change a credit, subtract it with `_count`,
+        # and add it again afterwards.
         self._held_records = 0
         self._held_size = 0
         self._unused_records = 0
@@ -69,7 +81,9 @@ class CreditWindow:
         limit = min(1, self.records) if self._isolations else self.records
         records = limit - self._held_records - self._unused_records
         has_bytes = self.size > self._held_size + self._unused_size
-        return records if has_bytes and not self._unreported else min(records, 0)
+        if has_bytes and not self._unreported:
+            return records
+        return min(records, 0)  # Nothing is free, but an excess still shows.
 
     @property
     def has_room(self) -> bool:
@@ -84,20 +98,20 @@ class CreditWindow:
         """Applies a leader's report, and returns how many records were settled since its last."""
         credit = self.credits.get(state.partition)
         if credit is None:
-            self.forget(state.partition)
+            self.forget(state.partition)  # The report replaces what was reserved for the partition.
             credit = self.credits[state.partition] = PartitionCredit(state)
         else:
             self._count(credit, -1)
-        before = credit.state
+        previous = credit.state
         credit.state = state
         if state.allow_number == credit.number:  # The leader has seen the latest Allow.
             credit.is_recalling = False
             credit.set_totals(state.allowed_records, state.allowed_bytes)
-        else:
+        else:  # The totals stand, but the leader may have used more of them.
             credit.set_totals(credit.records, credit.size)
         self._count(credit, 1)
-        granted = state.given_records - before.given_records
-        return before.held_records + granted - state.held_records
+        granted = state.given_records - previous.given_records
+        return previous.held_records + granted - state.held_records
 
     def leader_lost(self, partition: int) -> None:
         """Keeps counting what the leader may have granted, until its successor reports."""

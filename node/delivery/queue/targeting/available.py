@@ -23,29 +23,31 @@ BLOCK_OFFSETS = 4_096
 _STALE_MAX = 1_000  # obsolete entries in a lane
 _COUNTED_ROWS_MAX = 32
 
-Head = tuple[int, int, int]  # negated priority, offset, row id
+# The first visible record of a row, as (negated priority, offset, row id). The lowest goes first.
+Head = tuple[int, int, int]
 
 
 class AvailableRows:
     """Holds the records that are due, unexpired and not held back by key order.
 
-    Unlike the ready records, they include those that wait for a particular consumer. `changed` is
-    called for each row that is put, with the records that it has gained.
+    They include records that wait for a particular consumer, unlike the *ready* records, which any
+    consumer may take. `put` calls `changed` with the row's id, the row and the bits it has gained.
     """
 
     def __init__(self, changed: Callable[[int, Waiting, int], None]) -> None:
         self.rows: dict[int, Waiting] = {}
-        self.bits: dict[int, int] = {}  # by row; never 0
+        self.bits: dict[int, int] = {}  # the available records, by row id; never 0
         self.end = 0  # Every record that was ever available lies below this offset.
         self.ends: dict[int, int] = {}  # `end` for the records of each priority
         self.equalities = EqualityIndex()
         self.block_bits: dict[int, int] = {}  # results of `bits_in`, until the block gains records
         self._changed = changed
-        self._blocks: dict[int, dict[int, None]] = {}  # row ids; no block is empty
-        self._block_order: list[int] = []
+        self._blocks: dict[int, dict[int, None]] = {}  # row ids by block; no block is empty
+        self._block_order: list[int] = []  # the keys of `_blocks`, sorted
         self._blocks_of: dict[int, range] = {}  # by row
 
     def put(self, row_id: int, row: Waiting, bits: int) -> None:
+        """Sets which records of a row are available."""
         if not bits:
             self.remove(row_id)
             return
@@ -92,15 +94,16 @@ class AvailableRows:
             bits = 0
             first = block * BLOCK_OFFSETS
             for row_id in self._blocks[block]:
-                shift = self.rows[row_id].base_offset - first
-                bits |= self.bits[row_id] << shift if shift > 0 else self.bits[row_id] >> -shift
+                row_bits = self.bits[row_id]
+                shift = self.rows[row_id].base_offset - first  # A row may begin before the block.
+                bits |= row_bits << shift if shift > 0 else row_bits >> -shift
             bits = self.block_bits[block] = bits & run_bits(0, BLOCK_OFFSETS)
             self.equalities.prune(block, bits.bit_count())
         return bits
 
     def _set_blocks(self, row_id: int, blocks: range) -> None:
         """Lists the row under exactly these blocks, and drops the blocks that become empty."""
-        before = self._blocks_of.pop(row_id, range(0))
+        old_blocks = self._blocks_of.pop(row_id, range(0))
         if blocks:
             self._blocks_of[row_id] = blocks
         for block in blocks:
@@ -109,7 +112,7 @@ class AvailableRows:
                 insort(self._block_order, block)
             self._blocks[block][row_id] = None
             self.block_bits.pop(block, None)
-        for block in before:
+        for block in old_blocks:
             if block not in blocks:
                 del self._blocks[block][row_id]
                 if not self._blocks[block]:
@@ -122,15 +125,15 @@ class AvailableRows:
 class Lane:
     """A priority queue over some of the available records, such as the matches of a selector.
 
-    `mask` returns the bits of a row that are visible now. A lane discards taken and hidden records
-    lazily, in `head`, so leasing costs nothing in other lanes. When `mask` reveals records again,
-    the owner must call `queue` for their row.
+    A record is *visible* if it was added, is still available, and is among the bits that `mask`
+    returns for its row. A lane skips other records lazily, in `head`, so leasing costs nothing in
+    other lanes. When `mask` reveals records again, the owner must call `queue` for their row.
     """
 
     __slots__ = ("_available", "_heap", "_mask", "_queued", "bits")
 
     def __init__(self, available: AvailableRows, mask: Callable[[int], int] | None = None) -> None:
-        self.bits: dict[int, int] = {}  # by row
+        self.bits: dict[int, int] = {}  # the added records, by row id
         self._available = available
         self._mask = mask
         self._heap: list[Head] = []
@@ -138,16 +141,16 @@ class Lane:
 
     def add(self, row_id: int, bits: int) -> None:
         if len(self.bits) > 2 * len(self._available.bits) + _STALE_MAX:
-            self.bits = {
-                other: its_bits
-                for other, its_bits in self.bits.items()
-                if other in self._available.bits
-            }
-            self._queued = {
-                other: offset for other, offset in self._queued.items() if other in self.bits
-            }
+            self._drop_unavailable_rows()
         self.bits[row_id] = self.bits.get(row_id, 0) | bits
         self.queue(row_id)
+
+    def _drop_unavailable_rows(self) -> None:
+        available = self._available.bits
+        self.bits = {row_id: bits for row_id, bits in self.bits.items() if row_id in available}
+        self._queued = {
+            row_id: offset for row_id, offset in self._queued.items() if row_id in self.bits
+        }
 
     def discard(self, row_id: int, bits: int) -> None:
         if rest := self.bits.get(row_id, 0) & ~bits:
@@ -187,7 +190,7 @@ class Lane:
         available = self._available
         while heap:
             _, offset, row_id = heap[0]
-            if self._queued.get(row_id) != offset:
+            if self._queued.get(row_id) != offset:  # The entry is obsolete.
                 heappop(heap)
                 continue
             bits = self.visible(row_id)
@@ -196,7 +199,8 @@ class Lane:
             # That record is taken or hidden, so the row is queued again at its next one.
             heappop(heap)
             del self._queued[row_id]
-            self.discard(row_id, ~available.bits.get(row_id, 0))
+            unavailable = ~available.bits.get(row_id, 0)
+            self.discard(row_id, unavailable)
             self.queue(row_id)
         return None
 
@@ -207,6 +211,7 @@ class Lane:
         _, _, first_row_id = first
         if first_row_id != row_id:
             return first
+        # Take the row out of the heap to see what follows, and then put it back.
         heappop(self._heap)
         del self._queued[row_id]
         following = self.head()
@@ -243,4 +248,5 @@ class FairLane:
         return lowest(bits, records_max)
 
     def head_besides(self, _row_id: int) -> None:
+        """Returns None, because `visible` already ends before the records of other rows."""
         return None

@@ -2,7 +2,8 @@
 
 Request/reply clients use a new selector for each request. The index is a by-product of their
 searches, so it reads nothing itself and stays empty on a queue without such selectors. Records are
-addressed by a block and a place in it, and what the index does not know is simply evaluated.
+addressed by a *block*, which is a range of offsets, and a *place* in it. In a set of records, bit n
+stands for place n. A record that the index does not know is evaluated as usual.
 
 An *identifier* is a header or property that a selector names, and a *fingerprint* is a 32-bit hash
 of its value. A record cannot match `id = 'x'` if its fingerprint for `id` differs from that of 'x'.
@@ -30,6 +31,9 @@ _CONSTANT_US = 12
 _SEARCHED_PER_US = 400
 _COMPARED_PER_US = 8
 _FEW_FINGERPRINTS = 16  # Up to this many are searched for as bytes.
+# Records that have left the queue stay indexed. They are dropped when the index exceeds this
+# multiple of what it needs, plus one of the allowances below.
+_STALE_FACTOR = 4
 _STALE_RECORDS_MAX = 100
 _STALE_BYTES_MAX = 64 << 10
 
@@ -38,7 +42,7 @@ _STALE_BYTES_MAX = 64 << 10
 class _Column:
     """Holds one identifier's fingerprints in one block, in the order in which they were read."""
 
-    known: int = 0  # the bits of `places`
+    known: int = 0  # has a bit for each of `places`
     places: array[int] = field(default_factory=lambda: array("H"))
     fingerprints: array[int] = field(default_factory=lambda: array("I"))
 
@@ -64,6 +68,7 @@ class EqualityIndex:
             self.size_bytes -= sum(column.size_bytes for column in dropped.values())
 
     def add(self, name: str, block: int, place: int, values: Values) -> None:
+        """Indexes one identifier of a record, unless it was evicted or the index is full."""
         columns = self.columns.get(name)
         if columns is None or self.size_bytes >= BYTES_MAX:
             return
@@ -85,13 +90,15 @@ class EqualityIndex:
     def prune(self, block: int, records: int) -> None:
         """Forgets a block if it indexes far more than the `records` that are left in it."""
         columns = (by_block[block] for by_block in self.columns.values() if block in by_block)
-        if any(len(column.places) > 4 * records + _STALE_RECORDS_MAX for column in columns):
+        places_max = _STALE_FACTOR * records + _STALE_RECORDS_MAX
+        if any(len(column.places) > places_max for column in columns):
             self.forget(block)
 
     def trim(self, records: int) -> None:
         """Clears the index if it is far larger than the queue's `records` need. This replaces
         `prune` for a queue that does not track its blocks."""
-        if self.size_bytes > len(self.columns) * (4 * _RECORD_BYTES * records + _STALE_BYTES_MAX):
+        bytes_per_identifier = _STALE_FACTOR * _RECORD_BYTES * records + _STALE_BYTES_MAX
+        if self.size_bytes > len(self.columns) * bytes_per_identifier:
             self.columns = {name: {} for name in self.columns}
             self.size_bytes = 0
 
@@ -104,11 +111,13 @@ class IndexedSelector:
         self._index = index
         self._budget = budget
         equalities = selector.equalities[:IDENTIFIERS_MAX]
+        # By identifier: a matching record has one of these fingerprints.
         self._wanted = {equality.name: equality.fingerprints() for equality in equalities}
         budget.spend(_CONSTANT_US * sum(len(equality.constants) for equality in equalities))
         for name in self._wanted:
             index.use(name)
-        # These hold the latest result of `excluded`, and the part of each column that it covers.
+        # `excluded` caches its result for one block. Columns only grow, so it searches just their
+        # new entries: `_searched` has each identifier's column, and its length at the last call.
         self._block = 0
         self._excluded = 0
         self._searched: dict[str, tuple[_Column, int]] = {}
@@ -127,6 +136,7 @@ class IndexedSelector:
             self._block = block
             self._excluded = 0
             self._searched = {}
+        # First exclude in bulk the new entries of each column that has no wanted fingerprint there.
         undecided = []
         for name, wanted in self._wanted.items():
             if (column := self._index.columns.get(name, {}).get(block)) is None:
@@ -153,6 +163,8 @@ class IndexedSelector:
         return self._excluded
 
     def _may_contain(self, fingerprints: array[int], wanted: frozenset[int]) -> bool:
+        """Searches without a loop over the records. Bytes can also match across two fingerprints,
+        so only False is certain."""
         if len(wanted) > _FEW_FINGERPRINTS:
             self._budget.spend(1 + len(fingerprints) // _COMPARED_PER_US // 4)
             return not wanted.isdisjoint(fingerprints)

@@ -3,6 +3,8 @@
 A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
 stands for the offset `base_offset + n`. A *block* is a fixed range of consecutive offsets.
 A *lane* orders records by priority and offset, and its *head* is the first of them.
+`below(row, offset)` selects the row's records below an offset. The *equality index* knows of some
+records, from earlier scans, that they cannot match.
 """
 
 from __future__ import annotations
@@ -37,20 +39,20 @@ def records_from(
     decoded = []
     has_time = reader.budget.time_slice()
     while offset < available.end:
-        end, row_ids = available.block_from(offset)
+        block_end, row_ids = available.block_from(offset)
         for row_id in row_ids:
             row = available.rows[row_id]
-            bits = available.bits[row_id] & below(row, end) & ~below(row, offset)
-            for at in offsets_of(row.base_offset, bits):
-                if at < reader.store.machine.local_offset or not has_time():
+            bits = available.bits[row_id] & below(row, block_end) & ~below(row, offset)
+            for record_offset in offsets_of(row.base_offset, bits):
+                if record_offset < reader.store.machine.local_offset or not has_time():
                     return None
-                stored = reader.find(at)
-                record = reader.records(stored)[at - stored.base_offset]
+                stored = reader.find(record_offset)
+                record = reader.records(stored)[record_offset - stored.base_offset]
                 values = selector_lookup(record, row.history.delivery_count + 1)
                 reader.budget.spend(_RECORD_US + values.take_spent_us())
-                decoded.append((row_id, 1 << (at - row.base_offset), values))
+                decoded.append((row_id, 1 << (record_offset - row.base_offset), values))
         reader.budget.spend(len(row_ids))
-        offset = end
+        offset = block_end
     return decoded
 
 
@@ -60,6 +62,9 @@ class SelectorScan:
     Every available record below `position` has been evaluated, is excluded by the equality index or
     is in `unexamined`. A record that becomes available behind the position, such as a retry, is
     added there. `mask` hides records from `matches` without forgetting them.
+
+    Each `step` evaluates some of `unexamined`, and adds those that match to `matches`. When none is
+    left, it moves `position` past the next block and refills `unexamined` from that.
 
     `consumers` and `callers` use the scan now, which was last used at loop time `used_at`.
     """
@@ -81,6 +86,7 @@ class SelectorScan:
         self._selector: IndexedSelector | None = None
 
     def row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
+        """Follows a change of a row, of which the `gained` records have become available."""
         behind = gained & below(row, self.position) if gained else 0
         if behind:
             self.unexamined.add(row_id, behind)
@@ -101,8 +107,12 @@ class SelectorScan:
         position = self.position
         negated_priority, _, _ = head
         priority = -negated_priority
-        return position >= self._available.end or all(
-            end <= position for other, end in self._available.ends.items() if other > priority
+        if position >= self._available.end:
+            return True
+        # Beyond the position, only a record of a higher priority could come first.
+        ends = self._available.ends
+        return all(
+            end <= position for other_priority, end in ends.items() if other_priority > priority
         )
 
     @property
@@ -151,12 +161,13 @@ class SelectorScan:
         # Other scans may have read these records since this one has entered their block.
         block, place = available.locate(offset)
         if excluded := selector.excluded(block):
-            self.unexamined.discard(row_id, _moved(excluded, offset - place, row))
+            block_start = offset - place
+            self.unexamined.discard(row_id, _relative_to_row(excluded, block_start, row))
             budget.spend(ROW_US)
         examined = 0
         matched = 0
-        offered = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
-        for place, record in until_miss(_records_of(row, offered, reader)):
+        candidates = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
+        for place, record in until_miss(_records_of(row, candidates, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
             if selector.selects(*available.locate(row.base_offset + place), values):
                 matched |= 1 << place
@@ -179,14 +190,15 @@ class SelectorScan:
         reader.budget.spend(ROW_US)
         excluded = self._compiled(reader).excluded(block) if row_ids else 0
         if excluded:
-            reader.budget.spend(0 if block in available.block_bits else len(row_ids))
+            is_cached = block in available.block_bits  # Otherwise `bits_in` visits every row.
+            reader.budget.spend(0 if is_cached else len(row_ids))
             if not available.bits_in(block) & ~excluded:
-                return
+                return  # The index excludes the whole block.
         block_start = self.position - 1 - place
         for row_id in row_ids:
             row = available.rows[row_id]
             passed = below(row, self.position) & ~below(row, start)
-            bits = passed & ~_moved(excluded, block_start, row)
+            bits = passed & ~_relative_to_row(excluded, block_start, row)
             if bits:
                 self.unexamined.add(row_id, bits)
             reader.budget.spend(ROW_US if bits else 1)
@@ -200,7 +212,7 @@ class SelectorScan:
         return self._selector
 
 
-def _moved(bits: int, base_offset: int, row: Waiting) -> int:
+def _relative_to_row(bits: int, base_offset: int, row: Waiting) -> int:
     """Makes bits that count from `base_offset` count from the beginning of the row."""
     shift = base_offset - row.base_offset
     return bits << shift if shift > 0 else bits >> -shift
@@ -208,8 +220,8 @@ def _moved(bits: int, base_offset: int, row: Waiting) -> int:
 
 def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
     """Yields records with their places in the row."""
-    for stored, share in reader.split(row.base_offset, bits):
+    for stored, batch_bits in reader.split(row.base_offset, bits):
         records = reader.records(stored)
         shift = row.base_offset - stored.base_offset
-        for place in offsets_of(0, share):
+        for place in offsets_of(0, batch_bits):
             yield place, records[place + shift]
