@@ -25,16 +25,16 @@ _UNKNOWN_QUEUE = c.CommandRefused(
 
 def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
     """Applies the leader's changes to each queue. A deleted queue gets empty outcomes."""
-    outcomes = []
+    outcomes_by_turn = []
     for turn in command.turns:
         if (queue := machine.queues.numbered(turn.queue)) is None:
-            outcomes.append(b"")
+            outcomes_by_turn.append(b"")
         else:
             applier = TurnApplier(queue, turn, machine.log_time_ms, machine.wall_time_ms)
-            outcomes.append(applier.apply(machine.stable_offset))
+            outcomes_by_turn.append(applier.apply(machine.stable_offset))
             if applier.evicted_records:
                 machine.mqtt.count_dropped(queue.subscription_id, applier.evicted_records)
-    return c.Delivered(tuple(outcomes))
+    return c.Delivered(tuple(outcomes_by_turn))
 
 
 def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:
@@ -56,13 +56,13 @@ def seek(machine: Partition, command: c.SeekQueue) -> c.Reply:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
     removal = removals.QueueRemoval(machine, queue)
-    held = machine.mqtt.unsettled_records(queue, position)
-    passed = queue.seek(position)
+    held_by_mqtt = machine.mqtt.unsettled_records(queue, position)
+    skipped = queue.seek(position)
     if is_mirrors_own(command):
         removal.count_consumed()
     else:
-        removal.count_move(Cause.PURGE if command.is_purge else Cause.SEEK, passed + held)
-    return c.QueueSought(position, passed)
+        removal.count_move(Cause.PURGE if command.is_purge else Cause.SEEK, skipped + held_by_mqtt)
+    return c.QueueSought(position, skipped)
 
 
 def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
@@ -90,21 +90,28 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
         command = replace(command, bits=command.bits & ~removed)
     letters = command if isinstance(command, c.Redrive) else redrives.departing
     base_offset, bits = (letters.base_offset, letters.bits) if letters else (0, 0)
-    bits = redrives.departed.unsettled(base_offset, bits)
+    present_before = redrives.departed.unsettled(base_offset, bits)
     if isinstance(command, c.Redrive):
         reply = redrives.begin(command, next_offset=machine.stable_offset)
     else:
         reply = redrives.end(command)
-    bits ^= redrives.departed.unsettled(base_offset, bits)  # Only the newly departed ones remain.
-    if bits and machine.machine_version >= features.LEASE_OPTIONS:
+    present_after = redrives.departed.unsettled(base_offset, present_before)
+    departed = present_before ^ present_after
+    if departed and machine.machine_version >= features.LEASE_OPTIONS:
+        # Letters depart before an EndRedrive only if the Redrive deletes them.
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
-        offsets = offsets_of(base_offset, bits)
-        departed = list(ranges_of(base_offset, bits))
-        removals.note_deletion(machine, cause, departed)
-        for queue in machine.queues:
-            with removals.removing(machine, queue, cause, departed):
-                queue.remove_departed(offsets, next_offset=machine.stable_offset)
+        _remove_departed(machine, base_offset, departed, cause)
     return reply
+
+
+def _remove_departed(machine: Partition, base_offset: int, bits: int, cause: Cause) -> None:
+    """Removes dead letters from all queues. Bit i stands for `base_offset` + i."""
+    offsets = offsets_of(base_offset, bits)
+    ranges = list(ranges_of(base_offset, bits))
+    removals.note_deletion(machine, cause, ranges)
+    for queue in machine.queues:
+        with removals.removing(machine, queue, cause, ranges):
+            queue.remove_departed(offsets, next_offset=machine.stable_offset)
 
 
 def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
@@ -122,12 +129,15 @@ def cancel(machine: Partition, command: c.CancelRecords) -> c.Reply:
     removal = removals.QueueRemoval(machine, queue)
     outcomes = queue.cancel(command.offsets, next_offset=machine.stable_offset)
     results = zip(command.offsets, outcomes, strict=True)
-    cancelled = ((n, n + 1) for n, outcome in results if outcome == SettlementOutcome.SETTLED)
-    removal.count(Cause.CANCELLATION, cancelled)
+    cancelled_ranges = (
+        (offset, offset + 1) for offset, outcome in results if outcome == SettlementOutcome.SETTLED
+    )
+    removal.count(Cause.CANCELLATION, cancelled_ranges)
     return c.RecordsCancelled(outcomes)
 
 
 def mark_idle(machine: Partition, command: c.MarkIdle) -> c.Noted:
+    """Records since when a queue has been idle, or that it is in use again."""
     if command.is_idle and machine.queues.numbered(command.queue) is not None:
         machine.idle_marks.put(command.queue, machine.log_time_ms - command.idle_ms)
     else:

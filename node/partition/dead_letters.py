@@ -2,6 +2,9 @@
 
 An *origin* is one partition of the queue that has given up the records. It numbers its dead letters
 in ascending order, and repeats them until it learns that they are stored.
+
+A batch has consecutive numbers from `origin.number` on, unless an exchange has routed it. Then this
+partition gets only some of the numbers: bit i of `origin.bits` stands for `origin.number` + i.
 """
 
 from __future__ import annotations
@@ -24,11 +27,16 @@ _BITS_BYTES = struct.Struct("<I")
 _HAS_EXPIRY = 1 << 30  # another flag there: a log time follows, after any bits
 _EXPIRY = struct.Struct("<Q")
 MEMORY_ORIGIN_MS = 3_600_000  # A node repeats letters from memory for a few minutes at most.
-# These take the place of a topic id in the rows that describe this partition itself.
+# These take the place of a topic id in three kinds of marker rows, whose `last` is:
+#   (_BEFORE_UPGRADE, 0, "")               the partition's end at the upgrade to ROUTED_LETTERS
+#   (_BEFORE_UPGRADE, 0, subscription id)  the number of that queue's last dead letter at that time
+#   (_BEFORE_RESTORE, 0, "")               the partition's end when it was restored
 _BEFORE_UPGRADE = "before routed letters"
 _BEFORE_RESTORE = "before the restore"
 
 _Key = tuple[str, int, str]  # topic id, partition, subscription id
+_UPGRADE_END_KEY = (_BEFORE_UPGRADE, 0, "")
+_RESTORE_END_KEY = (_BEFORE_RESTORE, 0, "")
 
 
 class StoredNumbers(NamedTuple):
@@ -66,26 +74,28 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         """Returns those of `origin.bits` that must not be stored again."""
         last, bits, _ = self._get(_key(origin))
         ahead = last + 1 - origin.number  # how far the stored bits begin after `origin.bits`
-        if ahead >= origin.bits.bit_length():
+        if ahead >= origin.bits.bit_length():  # The whole batch is at or below `last`.
             return origin.bits
-        if ahead > 0:
+        if ahead > 0:  # Only its first `ahead` numbers are.
             return origin.bits & ((bits << ahead) | run_bits(0, ahead))
         return origin.bits & (bits >> -ahead)
 
     def appended(self, origin: DeadLetterOrigin, count: int, log_time_ms: int) -> None:
         """Records a batch that `check` has accepted."""
-        row = StoredNumbers(origin.number + count - 1)
-        if origin.bits:
-            last, bits, expires_at_ms = self._get(_key(origin))
-            ahead = last + 1 - origin.number
-            if ahead > 0:
-                row = StoredNumbers(last, bits | (origin.bits >> ahead))
-            else:
-                row = StoredNumbers(origin.number - 1, (bits >> -ahead) | origin.bits)
-            if not origin.subscription_id:
-                row = row._replace(expires_at_ms=log_time_ms + MEMORY_ORIGIN_MS)
-                if not expires_at_ms:
-                    self._drop_expired(log_time_ms)
+        if not origin.bits:
+            self._set(_key(origin), StoredNumbers(origin.number + count - 1))
+            return
+        last, bits, expires_at_ms = self._get(_key(origin))
+        ahead = last + 1 - origin.number
+        if ahead > 0:
+            row = StoredNumbers(last, bits | (origin.bits >> ahead))
+        else:  # The origin has settled all numbers below the batch, so `last` can move up to it.
+            row = StoredNumbers(origin.number - 1, (bits >> -ahead) | origin.bits)
+        is_from_memory = not origin.subscription_id
+        if is_from_memory:
+            row = row._replace(expires_at_ms=log_time_ms + MEMORY_ORIGIN_MS)
+            if not expires_at_ms:  # The origin is new.
+                self._drop_expired(log_time_ms)
         self._set(_key(origin), row)
 
     def _drop_expired(self, log_time_ms: int) -> None:
@@ -102,23 +112,23 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
             return
         for queue in queues:
             if next_offset:
-                self._set((_BEFORE_UPGRADE, 0, ""), StoredNumbers(next_offset))
+                self._set(_UPGRADE_END_KEY, StoredNumbers(next_offset))
             if queue.dead_letters:
                 key = _BEFORE_UPGRADE, 0, queue.subscription_id
                 self._set(key, StoredNumbers(queue.next_dead_letter - 1))
 
     def precedes_upgrade(self, machine_version: int, offset: int) -> bool:
         """Returns whether a queue's record was stored before routed letters had an origin."""
-        end = self._get((_BEFORE_UPGRADE, 0, "")).last
+        end = self._get(_UPGRADE_END_KEY).last
         return machine_version < features.ROUTED_LETTERS or offset < end
 
     def imported(self, machine_version: int, next_offset: int) -> None:
         """Notes the end of the restored records, whose commands have lost their origins."""
         if machine_version >= features.ROUTED_LETTERS and next_offset:
-            self._set((_BEFORE_RESTORE, 0, ""), StoredNumbers(next_offset))
+            self._set(_RESTORE_END_KEY, StoredNumbers(next_offset))
 
     def is_imported(self, offset: int) -> bool:
-        return offset < self._get((_BEFORE_RESTORE, 0, "")).last
+        return offset < self._get(_RESTORE_END_KEY).last
 
     def unnumbered(self, machine_version: int, queue: Queue) -> int:
         """Returns how many of the next dead letters of this partition's queue, at most, an exchange
@@ -132,8 +142,10 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def drop(self, subscription_ids: tuple[str, ...]) -> None:
         for subscription_id in subscription_ids:
             bucket = subscription_bucket(subscription_id)
-            for key in [key for key in self._rows(bucket) if key[2] == subscription_id]:
-                del self._change(bucket)[key]
+            for key in list(self._rows(bucket)):
+                _, _, owner_id = key
+                if owner_id == subscription_id:
+                    del self._change(bucket)[key]
 
     def renamed(self, ids: Mapping[str, str]) -> DeadLetterOrigins:
         """Returns the rows whose topic and subscription both have a new id."""
@@ -146,7 +158,9 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def ids_in(self, bucket: int) -> list[str]:
         """Returns the sorted subscription ids in one of the `bucket_count` buckets."""
         rows = self._buckets.get(bucket)
-        return sorted({key[2] for key in rows if key[2]}) if rows else []
+        if not rows:
+            return []
+        return sorted({subscription_id for _, _, subscription_id in rows if subscription_id})
 
     def _set(self, key: _Key, row: StoredNumbers) -> None:
         _, _, subscription_id = key
@@ -183,10 +197,10 @@ def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
 def _decode(name: bytes, data: bytes) -> dict[_Key, StoredNumbers]:
     reader = SegmentReader(name, data)
     rows: dict[_Key, StoredNumbers] = {}
-    for topic_bytes, subscription_bytes, partition, last in reader.rows(_ROW):
-        number = partition & ~(_HAS_BITS | _HAS_EXPIRY)
-        key = reader.text(topic_bytes), number, reader.text(subscription_bytes)
-        bits = reader.take(*reader.numbers(_BITS_BYTES)) if partition & _HAS_BITS else b""
-        (expires_at_ms,) = reader.numbers(_EXPIRY) if partition & _HAS_EXPIRY else (0,)
+    for topic_bytes, subscription_bytes, flagged, last in reader.rows(_ROW):
+        partition = flagged & ~(_HAS_BITS | _HAS_EXPIRY)
+        key = reader.text(topic_bytes), partition, reader.text(subscription_bytes)
+        bits = reader.take(*reader.numbers(_BITS_BYTES)) if flagged & _HAS_BITS else b""
+        (expires_at_ms,) = reader.numbers(_EXPIRY) if flagged & _HAS_EXPIRY else (0,)
         rows[key] = StoredNumbers(last, int.from_bytes(bits, "little"), expires_at_ms)
     return rows

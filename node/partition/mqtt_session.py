@@ -1,11 +1,21 @@
 """Holds the protocol state of the persistent MQTT session whose queue is in a partition.
 
-The session has one reader, whose packet ids follow from offsets, so it needs no leases. Its
-connection reports afterwards which records it has sent. These are *held*: they lie below the
-queue's cursor, unsettled and in no row, so neither a TTL nor the length limit removes them.
+    UNUSED ──► CONNECTED ◄──► OFFLINE      Each phase can also lead to ENDED, which is final.
 
 Each connection has a higher *epoch* than the previous one, and numbers its progress reports, so
-late and repeated reports change nothing. mqtt_sessions.proto explains the fields of the state.
+late and repeated reports change nothing. The reports move messages through these lists:
+
+    list        contains                    entered on                left on
+    `held`      offsets                     our PUBLISH               PUBACK or PUBREC (`settled`)
+    `released`  our QoS 2 packet ids        PUBREC                    PUBCOMP (`completed`)
+    `received`  the client's QoS 2 ids      storing its PUBLISH       PUBREL (`forgotten`)
+
+The session has one reader, so it needs no leases. Held records lie below the queue's cursor,
+unsettled and in none of its rows, so neither a TTL nor the length limit removes them. A record's
+packet id follows from its offset. If that id is still in use, the record gets a *spare* id.
+
+A *receipt* lists packet ids of the client whose messages a transaction stores. It is `staged`, and
+its ids become `received` if the transaction commits.
 """
 
 from __future__ import annotations
@@ -94,8 +104,10 @@ class MqttSessionTable(SingleSegmentTable):
         expiry_s = self.state.expiry_s
         return min(inf if expiry_s == NEVER_EXPIRES else expiry_s * 1000, limit_ms or inf)
 
-    def apply(self, data: bytes, queues: Queues, end: int, now: Stamp) -> Noted | CommandRefused:
-        """Applies a MqttSessionChange. `end` is the partition's stable offset."""
+    def apply(
+        self, data: bytes, queues: Queues, stable_offset: int, now: Stamp
+    ) -> Noted | CommandRefused:
+        """Applies a serialized MqttSessionChange."""
         now_ms = now.log_time_ms
         change = pb.MqttSessionChange.FromString(data)
         state = self.state
@@ -103,7 +115,7 @@ class MqttSessionTable(SingleSegmentTable):
             case "open":
                 if (queue := queues.get(change.open.subscription_id)) is None:
                     return _MOVED
-                return self._open(change.epoch, change.open, queue, end, now_ms)
+                return self._open(change.epoch, change.open, queue, stable_offset, now_ms)
             case "progress":
                 if change.epoch == state.epoch and change.progress.sequence <= state.sequence:
                     return Noted()
@@ -112,15 +124,15 @@ class MqttSessionTable(SingleSegmentTable):
                 queue = queues.get(state.subscription_id)
                 if queue is None or queue.seeks != state.seeks:
                     return _MOVED
-                self._progress(change.progress, queue, end, now)
+                self._apply_progress(change.progress, queue, stable_offset, now)
             case "abandon" if change.epoch >= state.epoch:
-                self._abandon(change.epoch, end, now_ms)
+                self._abandon(change.epoch, stable_offset, now_ms)
             case "expire_after_ms" if state.phase == OFFLINE:
                 if now_ms - state.offline_since_ms >= change.expire_after_ms:
-                    self._change().phase = ENDED
+                    self._edit_state().phase = ENDED
         return Noted()
 
-    def _change(self) -> pb.MqttSessionState:
+    def _edit_state(self) -> pb.MqttSessionState:
         """Returns the state for a change. It is a copy, because protobuf releases the memory of
         replaced fields only with their message."""
         former, self.state = self.state, pb.MqttSessionState()
@@ -129,7 +141,7 @@ class MqttSessionTable(SingleSegmentTable):
         return self.state
 
     def _open(
-        self, epoch: int, opening: pb.MqttOpening, queue: Queue, end: int, now_ms: int
+        self, epoch: int, opening: pb.MqttOpening, queue: Queue, stable_offset: int, now_ms: int
     ) -> Noted | CommandRefused:
         """Gives the session to a new connection, or ends it if it has expired or is unwanted."""
         if self.state.subscription_id not in ("", queue.subscription_id):
@@ -143,10 +155,10 @@ class MqttSessionTable(SingleSegmentTable):
         if not self.is_used:
             is_over = not opening.expiry_s
         else:
-            self._abandon(epoch, end, now_ms)
+            self._abandon(epoch, stable_offset, now_ms)
             limit_ms = self.offline_ms_max(opening.offline_ms_max)
             is_over = opening.clean_start or now_ms - self.state.offline_since_ms >= limit_ms
-        state = self._change()
+        state = self._edit_state()
         state.is_resumed = state.phase != UNUSED
         state.phase = ENDED if is_over else CONNECTED
         state.epoch = epoch
@@ -159,9 +171,12 @@ class MqttSessionTable(SingleSegmentTable):
         _release_withdrawn(state, queue)
         return Noted()
 
-    def _abandon(self, epoch: int, end: int, now_ms: int) -> None:
-        """Ends the current connection without its closing report, and fences lower epochs."""
-        state = self._change()
+    def _abandon(self, epoch: int, stable_offset: int, now_ms: int) -> None:
+        """Ends the current connection without its closing report, and fences lower epochs.
+
+        The `doubtful` fields tell the next connection what this one may have done unreported.
+        """
+        state = self._edit_state()
         if state.phase == CONNECTED:
             state.doubtful_epoch = state.epoch  # This connection has ended uncleanly.
         if epoch != state.epoch:
@@ -170,14 +185,16 @@ class MqttSessionTable(SingleSegmentTable):
         if state.phase == UNUSED:  # The node has died between creating and opening it.
             state.phase = ENDED
         elif state.phase == CONNECTED:
-            state.doubtful_below = end  # Any earlier record may have been sent.
+            state.doubtful_below = stable_offset  # Any earlier record may have been sent.
             _disconnect(state, now_ms)
 
-    def _progress(self, progress: pb.MqttProgress, queue: Queue, end: int, now: Stamp) -> None:
-        state = self._change()
+    def _apply_progress(
+        self, progress: pb.MqttProgress, queue: Queue, stable_offset: int, now: Stamp
+    ) -> None:
+        state = self._edit_state()
         state.sequence = progress.sequence
         if progress.held or progress.settled or progress.expired:
-            _apply_offsets(state, queue, progress, end, now.wall_time_ms)
+            _apply_offsets(state, queue, progress, stable_offset, now.wall_time_ms)
         if progress.spare_ids or state.spare_ids:
             state.spare_ids.update(progress.spare_ids)
             _free_spare_ids(state)
@@ -188,18 +205,18 @@ class MqttSessionTable(SingleSegmentTable):
         if progress.forgotten:
             state.received[:] = _without(state.received, progress.forgotten)
             state.is_inherited &= bool(state.received)
-            # A commit is answered once it is decided, so the PUBREL can overtake its end.
+            # A commit is answered once it is decided, so the PUBREL can precede `end_transaction`.
             for receipt in state.staged:
-                kept = _without(receipt.packet_ids, progress.forgotten)
-                state.received_count += len(receipt.packet_ids) - len(kept)
-                receipt.packet_ids[:] = kept
+                awaiting_pubrel = _without(receipt.packet_ids, progress.forgotten)
+                state.received_count += len(receipt.packet_ids) - len(awaiting_pubrel)
+                receipt.packet_ids[:] = awaiting_pubrel
         if progress.HasField("closing_expiry_s"):
             state.expiry_s = progress.closing_expiry_s
             _disconnect(state, now.log_time_ms)
 
     def count_dropped(self, subscription_id: str, records: int) -> None:
         if subscription_id == self.state.subscription_id:
-            self._change().dropped_records += records
+            self._edit_state().dropped_records += records
 
     # --- transactions ----------------------------------------------------------------------------
 
@@ -209,28 +226,31 @@ class MqttSessionTable(SingleSegmentTable):
     def stage_receipt(self, transaction: int, data: bytes) -> None:
         if all(receipt.transaction != transaction for receipt in self.state.staged):
             packet_ids = pb.MqttReceipt.FromString(data).packet_ids
-            self._change().staged.add(transaction=transaction, packet_ids=packet_ids)
+            self._edit_state().staged.add(transaction=transaction, packet_ids=packet_ids)
 
     def end_transaction(self, transaction: int, *, is_committed: bool) -> None:
-        for place, receipt in enumerate(self.state.staged):
+        for index, receipt in enumerate(self.state.staged):
             if receipt.transaction == transaction:
-                state = self._change()
+                state = self._edit_state()
                 if is_committed:
                     _receive(state, receipt.packet_ids)
-                del state.staged[place]
+                del state.staged[index]
                 return
 
     # --- another cluster -------------------------------------------------------------------------
 
-    def succeed(self, subscription_ids: Mapping[str, str], end: int, now_ms: int) -> None:
-        """Adapts the state to a restore or a promotion, which ends the connection."""
+    def adopt(self, subscription_ids: Mapping[str, str], stable_offset: int, now_ms: int) -> None:
+        """Takes over the session of another cluster, after a restore or a mirror's promotion.
+
+        This ends the connection. `subscription_ids` maps the old ids to the new ones.
+        """
         if not self.is_used:
             return
-        self._abandon(0, end, now_ms)  # The other cluster's clock has issued the epochs.
+        self._abandon(0, stable_offset, now_ms)  # The other cluster's clock has issued the epochs.
         state = self.state
         state.subscription_id = subscription_ids.get(state.subscription_id, state.subscription_id)
         state.node_id = 0
-        state.is_inherited = bool(state.received)
+        state.is_inherited = bool(state.received)  # The client may have released these ids since.
 
     # --- checkpoints -----------------------------------------------------------------------------
 
@@ -251,9 +271,10 @@ def _receive(state: pb.MqttSessionState, packet_ids: Sequence[int]) -> None:
     state.received_count += len(packet_ids)
 
 
-def _without(packet_ids: Iterable[int], removed: Iterable[int]) -> list[int]:
+def _without(numbers: Iterable[int], removed: Iterable[int]) -> list[int]:
+    """Returns the other packet ids or offsets in their order, each once."""
     gone = set(removed)
-    return [packet_id for packet_id in dict.fromkeys(packet_ids) if packet_id not in gone]
+    return [number for number in dict.fromkeys(numbers) if number not in gone]
 
 
 def _release_withdrawn(state: pb.MqttSessionState, queue: Queue) -> None:
@@ -275,33 +296,43 @@ def _free_spare_ids(state: pb.MqttSessionState) -> None:
 
 
 def _apply_offsets(
-    state: pb.MqttSessionState, queue: Queue, progress: pb.MqttProgress, end: int, wall_time_ms: int
+    state: pb.MqttSessionState,
+    queue: Queue,
+    progress: pb.MqttProgress,
+    stable_offset: int,
+    wall_time_ms: int,
 ) -> None:
     """Applies the offsets of a progress report: takes sent records out of the queue, holds the
     unacknowledged ones, and settles and counts the others."""
     held = set(state.held)
     reported = sorted((*progress.held, *progress.settled, *progress.expired))
-    taken = _take(
-        queue, tuple(offset for offset in reported if offset < end and offset not in held)
-    )
-    owned = held.union(taken)
+    new = tuple(offset for offset in reported if offset < stable_offset and offset not in held)
+    taken = _take_from_queue(queue, new)
+    owned = held.union(taken)  # What the report says about any other record is ignored.
+
     # The length limit may have dropped records that the connection had read and has delivered.
     sent = (*progress.held, *progress.settled)
-    late = [offset for offset in sent if offset not in owned and queue.settled.holds_all(offset, 1)]
-    if late:
-        state.dropped_records -= min(len(late), state.dropped_records)
-        owned.update(late)
+    dropped_but_sent = [
+        offset for offset in sent if offset not in owned and queue.settled.holds_all(offset, 1)
+    ]
+    if dropped_but_sent:
+        state.dropped_records -= min(len(dropped_but_sent), state.dropped_records)
+        owned.update(dropped_but_sent)
+
     settled = [offset for offset in progress.settled if offset in owned]
     expired = [offset for offset in progress.expired if offset in owned]
-    discarded = [offset for offset in progress.discarded if offset in owned]
+    discarded = [offset for offset in progress.discarded if offset in owned]  # among `settled`
+    # Counting comes before settling, because it skips the records that are already settled.
     _count_acknowledged(queue, _without(settled, discarded) if discarded else settled)
-    for cause, offsets in ((Cause.TTL, expired), (Cause.REJECTION, discarded)):
-        for first, run_end in _runs(sorted(offsets)) if offsets else ():
-            bits = queue.settled.unsettled(first, run_bits(0, run_end - first))
-            queue.count_removed(cause, first, bits, wall_time_ms)
-    for first, run_end in _runs(sorted((*settled, *expired))):
-        queue.settled.add_run(first, run_end)
-    queue.count_delivered(len(taken) - sum(offset not in held for offset in expired))
+    if expired:
+        _count_removed(queue, Cause.TTL, expired, wall_time_ms)
+    if discarded:
+        _count_removed(queue, Cause.REJECTION, discarded, wall_time_ms)
+    for first, end in _runs(sorted((*settled, *expired))):
+        queue.settled.add_run(first, end)
+
+    expired_unsent = sum(offset not in held for offset in expired)
+    queue.count_delivered(len(taken) - expired_unsent)
     queue.dropped.ttl += len(expired)
     queue.context.counts.ttl_dropped_records += len(expired)
     queue.context.counts.ttl_discarded_records += len(expired)
@@ -309,8 +340,15 @@ def _apply_offsets(
     state.held[:] = sorted(owned.difference(settled, expired))
 
 
+def _count_removed(queue: Queue, cause: Cause, offsets: Sequence[int], wall_time_ms: int) -> None:
+    for first, end in _runs(sorted(offsets)):
+        bits = queue.settled.unsettled(first, run_bits(0, end - first))
+        queue.count_removed(cause, first, bits, wall_time_ms)
+
+
 def _count_acknowledged(queue: Queue, offsets: Sequence[int]) -> None:
-    """A record that was removed on its way to the client has not been lost."""
+    """Counts acknowledgements. A record that was removed on its way to the client has not been
+    lost, so its removal is taken out of the queue's account."""
     records = 0
     for first, end in _runs(sorted(offsets)):
         bits = run_bits(0, end - first)
@@ -322,24 +360,11 @@ def _count_acknowledged(queue: Queue, offsets: Sequence[int]) -> None:
     queue.count_acknowledged(len(offsets), records)
 
 
-def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
+def _take_from_queue(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
     """Removes those of the sorted offsets that wait in the queue, and returns them."""
-    found: dict[int, None] = {}
+    taken: list[int] = []
     if queue.waiting and offsets and offsets[0] < queue.cursor:
-        wanted = sum(
-            offset < queue.cursor and not queue.settled.holds_all(offset, 1) for offset in offsets
-        )
-        parts = []
-        for row_id, row in queue.waiting.items():  # The oldest rows come first.
-            if len(found) == wanted:
-                break
-            if bits := among(row, offsets, found):
-                parts.append((row_id, row, bits))
-        for row_id, row, bits in parts:
-            queue.waiting.remove(row_id, row, bits)
-        if parts:
-            queue.withdrawals += 1
-    taken = list(found)
+        taken = _take_from_waiting_rows(queue, offsets)
     for first, end in _runs(offsets):
         while queue.cursor < first and queue.cursor in queue.cancelled:
             queue.advance(1)
@@ -347,6 +372,25 @@ def _take(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
         if first <= cursor < end:
             taken += offsets_of(cursor, queue.advance(end - cursor))
     return taken
+
+
+def _take_from_waiting_rows(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
+    """Removes and returns those of the sorted offsets that wait below the queue's cursor."""
+    wanted_count = sum(
+        offset < queue.cursor and not queue.settled.holds_all(offset, 1) for offset in offsets
+    )
+    found: dict[int, None] = {}  # `among` adds the offsets that it finds.
+    matches = []
+    for row_id, row in queue.waiting.items():  # The oldest rows come first.
+        if len(found) == wanted_count:
+            break
+        if bits := among(row, offsets, found):
+            matches.append((row_id, row, bits))
+    for row_id, row, bits in matches:
+        queue.waiting.remove(row_id, row, bits)
+    if matches:
+        queue.withdrawals += 1  # The leader's index of the rows follows this count.
+    return list(found)
 
 
 def _runs(offsets: Iterable[int]) -> Iterator[tuple[int, int]]:

@@ -37,7 +37,7 @@ def take_ids(
     _rename_queues(machine, subscription_ids)
     _rename_positions(machine, subscription_ids)
     machine.accounts.rename(subscription_ids)
-    machine.mqtt.succeed(subscription_ids, machine.stable_offset, machine.log_time_ms)
+    machine.mqtt.adopt(subscription_ids, machine.stable_offset, machine.log_time_ms)
     old_producers = machine.producers.items()
     machine.producers = Producers()
     for old_id, producer in old_producers:

@@ -1,4 +1,9 @@
-"""Applies the commands that remove records from the disks: trims, compaction and offloads."""
+"""Applies the commands that remove records from the disks: trims, compaction and offloads.
+
+A trim removes a prefix of the partition, and *holes*: runs of batches between records that stay.
+Compaction removes single records. An offload leaves records only in the object store. Each function
+returns the command's reply, and the effects that the store must carry out.
+"""
 
 from __future__ import annotations
 
@@ -20,49 +25,59 @@ from node.partition.partition import Partition
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
     """Removes the command's holes and then the records below its first offset, and counts what each
     subscription loses. It keeps pending dead letters, even those given up after the proposal."""
-    records = machine.count_records()
+    records_before = machine.count_records()
     former_first = machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
     deletion = Deletion(machine, end, machine.queues)
     cause = cause or _cause_of(machine, command)
     counts_drops = machine.machine_version >= features.DROP_COUNTS
     is_counted = counts_drops and cause is Cause.RETENTION and not command.is_purge
-    counted = machine.queues if is_counted else ()
-    pending = [(queue, queue.pending_records(machine.stable_offset)) for queue in counted]
-    letters = machine.queues.dead_letter_offsets(machine.machine_version)
+    counted_queues = machine.queues if is_counted else ()
+    pending_before = [
+        (queue, queue.pending_records(machine.stable_offset)) for queue in counted_queues
+    ]
+    dead_letter_offsets = machine.queues.dead_letter_offsets(machine.machine_version)
 
-    added = []
+    added_holes = []
     for hole in command.holes:
-        if _may_cut_out(machine, hole, letters) and _add_hole(machine, hole):
-            added.append(hole)
-    in_order = sorted(added)
-    if added:
+        if _may_cut_out(machine, hole, dead_letter_offsets) and _add_hole(machine, hole):
+            added_holes.append(hole)
+    sorted_holes = sorted(added_holes)
+    if added_holes:
         for queue in machine.queues:
-            queue.cut_out(in_order)
+            queue.cut_out(sorted_holes)
 
-    first_offset = min(command.first_offset, machine.stable_offset, *letters[:1])
+    # The prefix stops at any dead letter that is pending or being redriven, and absorbs the holes
+    # that it reaches.
+    first_offset = min(command.first_offset, machine.stable_offset)
+    if dead_letter_offsets:
+        first_offset = min(first_offset, dead_letter_offsets[0])
     first_offset = machine.redrives.needed_from(first_offset)
     first_offset = machine.holes.trim(max(first_offset, machine.first_offset))
     if first_offset > machine.first_offset:
-        machine.first_offset = first_offset
-        machine.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
-        for queue in machine.queues:
-            queue.trim(first_offset)
-        machine.redrives.trim(first_offset)
-    elif not added:
+        _remove_prefix(machine, first_offset)
+    elif not added_holes:
         return c.Trimmed(first_offset), ()
 
-    for queue, before in pending:
+    for queue, before in pending_before:
         queue.count_trimmed(before - queue.pending_records(machine.stable_offset))
     prefix = [(former_first, first_offset)] if former_first < first_offset else []
     holes = [
         (hole.first_offset, hole.next_offset)
-        for hole in in_order
+        for hole in sorted_holes
         if hole.first_offset >= first_offset
     ]
     deletion.count(cause, prefix + holes)
-    trimmed = c.Trimmed(first_offset, tuple(added), records - machine.count_records())
+    trimmed = c.Trimmed(first_offset, tuple(added_holes), records_before - machine.count_records())
     return trimmed, (trimmed,)
+
+
+def _remove_prefix(machine: Partition, first_offset: int) -> None:
+    machine.first_offset = first_offset
+    machine.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
+    for queue in machine.queues:
+        queue.trim(first_offset)
+    machine.redrives.trim(first_offset)
 
 
 def _cause_of(machine: Partition, command: c.Trim) -> Cause:
@@ -70,11 +85,13 @@ def _cause_of(machine: Partition, command: c.Trim) -> Cause:
     if command.is_purge:
         return Cause.RETENTION if is_mirrors_own(command) else Cause.PURGE
     departed = machine.redrives.departed
-    ranges = [(machine.first_offset, command.first_offset), *(hole[:2] for hole in command.holes)]
+    ranges = [(machine.first_offset, command.first_offset)]
+    ranges += [(hole.first_offset, hole.next_offset) for hole in command.holes]
     if not all(departed.holds_run(first, end) for first, end in ranges):
         return Cause.RETENTION
     # These dead letters were redriven or purged earlier.
-    departure = machine.accounts.deletions.find(ranges[-1][1] - 1)
+    _, last_end = ranges[-1]
+    departure = machine.accounts.deletions.find(last_end - 1)
     return Cause.PURGE if departure and departure.cause is Cause.PURGE else Cause.REDRIVE
 
 
@@ -113,9 +130,11 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
         return c.RecordsCompacted(), ()
     base = command.base_offset
     assert base % CHUNK_OFFSETS == 0, f"no chunk begins at {base}"
+    # In these bitmaps, bit i stands for the offset `base` + i.
     wanted = command.bits & machine.stored_bits(base, CHUNK_OFFSETS)
     bits = machine.removable(base, wanted)
     records = bits.bit_count()
+    # The command has only the size of all its records, so that of a part is an estimate.
     stored_bytes = command.stored_bytes * records // max(1, command.bits.bit_count())
     deletion = Deletion(machine, base + bits.bit_length(), ())  # No queue needs these records.
     if not (bits and machine.compacted.add(base, bits, stored_bytes)):

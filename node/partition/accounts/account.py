@@ -94,12 +94,13 @@ class RemovalHistory(NamedTuple):
         for first, stop in new:
             start = first
             first_at_ms = at_ms
-            last = runs[-1] if runs else None
-            is_alike = last and last.cause == cause and last.is_dead_letter == is_dead_letter
-            if last and is_alike and last.end == first:
-                joined = runs.pop()
-                start = joined.first
-                first_at_ms = joined.first_at_ms
+            if runs:
+                last = runs[-1]
+                is_alike = last.cause == cause and last.is_dead_letter == is_dead_letter
+                if is_alike and last.end == first:  # The new run absorbs the last one.
+                    runs.pop()
+                    start = last.first
+                    first_at_ms = last.first_at_ms
             runs.append(RemovedRun(start, stop, cause, is_dead_letter, first_at_ms, at_ms))
         complete_from = max(self.complete_from, end if len(new) > RUNS_KEPT else 0)
         return _bounded(complete_from, runs)
@@ -112,8 +113,9 @@ class RemovalHistory(NamedTuple):
                 runs.append(run if run.end <= first else run._replace(end=first))
             if run.end > end:
                 runs.append(run if run.first >= end else run._replace(first=end))
-        is_reset = first < self.complete_from <= end
-        return _bounded(first if is_reset else self.complete_from, runs)
+        # Nothing in the range is removed now, so the complete part may extend down across it.
+        joins_complete_part = first < self.complete_from <= end
+        return _bounded(first if joins_complete_part else self.complete_from, runs)
 
     def encode(self) -> bytes:
         head = _HISTORY.pack(self.complete_from, len(self.runs))
@@ -124,6 +126,7 @@ NO_REMOVALS = RemovalHistory()
 
 
 def _bounded(complete_from: int, runs: list[RemovedRun]) -> RemovalHistory:
+    """Returns a history of the newest RUNS_KEPT runs, which is complete only above the others."""
     for forgotten in runs[:-RUNS_KEPT]:
         complete_from = max(complete_from, forgotten.end)
     return RemovalHistory(complete_from, tuple(runs[-RUNS_KEPT:]))
@@ -144,8 +147,12 @@ class Account:
     the partition's `arrived_records`, less `arrived_before` and `filtered`, plus `replayed`.
 
     A stream's `acknowledged` covers the offsets below `counted_below`, which catches up with its
-    position only before a removal or a move back. AccountTable explains `pooled_at`. The values of
-    all fields are replaced, never modified.
+    position only before a removal or a move back.
+
+    Abandoned streams all lose the same records, so one shared account, the *pool*, counts for them.
+    `pooled_at` is the pool as it was when this stream joined it (see AccountTable).
+
+    The values of all fields are replaced, never modified, so a shallow copy is enough.
     """
 
     since_ms: int
@@ -160,7 +167,7 @@ class Account:
     pooled_at: Account | None = None
 
     def copy(self) -> Account:
-        return Account(*_values(self))
+        return Account(*_field_values(self))
 
     def acknowledge_removed(self, offset: int) -> None:
         """Corrects the removal of a record that had reached its consumer nevertheless."""
@@ -183,14 +190,14 @@ class Account:
         return b"".join(parts) + self.history.encode() + pool
 
 
-_values = attrgetter(*Account.__match_args__)
+_field_values = attrgetter(*Account.__match_args__)  # in the order of the constructor's arguments
 
 
 def read_account(reader: SegmentReader) -> Account:
     """Reverses `Account.encode`. Raises UnknownFormat."""
-    *numbers, count, is_pooled = reader.numbers(_HEAD)
-    account = Account(*numbers)
-    for _ in range(count):
+    *leading_fields, total_count, is_pooled = reader.numbers(_HEAD)
+    account = Account(*leading_fields)
+    for _ in range(total_count):
         cause, *total = reader.numbers(_TOTAL)
         account.totals = with_total(account.totals, Cause(cause), *total)
     account.history = read_history(reader)

@@ -53,10 +53,11 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
         if queue.dead_letters and queue.dead_letters.wait_reason:
             waiting_letters = queue.dead_letters.records
             wait_reason = queue.dead_letters.wait_reason
-    else:
+    else:  # a stream subscription
         position = stable_position(machine, subscription_id)
         acknowledged += machine.count_records(account.counted_below, position)
         waiting = machine.count_records(position, machine.shared_end)
+        # The records from `shared_end` on are addressed to single queues.
         filtered += machine.count_records(max(position, machine.shared_end))
         in_flight = 0
     return Balance(
@@ -102,8 +103,8 @@ def start_stream_account(
     machine: Partition, subscription_id: str, *, is_late: bool = False
 ) -> None:
     """Starts the account of a stream that has a position and no account yet."""
-    is_due = machine.machine_version >= features.ACCOUNTS
-    if not is_due or machine.accounts.get(subscription_id) is not None:
+    has_accounts = machine.machine_version >= features.ACCOUNTS
+    if not has_accounts or machine.accounts.get(subscription_id) is not None:
         return
     if machine.positions.get(subscription_id) is not None:
         position = max(stable_position(machine, subscription_id), machine.first_offset)
@@ -129,6 +130,8 @@ def activate_accounts(machine: Partition) -> None:
 
 
 def _new_account(machine: Partition, records: int, untouched_from: int, is_late: bool) -> Account:
+    """Returns an account that has received `records`. Its subscription has not yet delivered or
+    removed any record from the offset `untouched_from` on."""
     history = _history_from(machine, untouched_from)
     arrived_before = machine.arrived_records - records
     return Account(machine.wall_time_ms, is_late, arrived_before, history=history)

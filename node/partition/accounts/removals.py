@@ -3,6 +3,9 @@
 A caller creates a `QueueRemoval` or a `Deletion`, makes its change, and calls `count`. The
 difference in what each subscription holds is then booked under a cause. A record that disappears at
 any other time is counted nowhere, and so shows as unaccounted in the balance.
+
+An account also has a *history* of the removed offsets. Where they cannot be listed exactly, its
+`complete_from` is raised above them instead. A stream is *abandoned* once a deletion overtakes it.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from typing import NamedTuple
 
 from cluster import features
 from node.partition.accounts import balance
@@ -69,11 +73,19 @@ class QueueRemoval:
         candidates = list(islice(queue.settled.ranges() if ranges is None else ranges, _RANGES_MAX))
         already_gone = list(islice(self._settled.ranges(), _RANGES_MAX))
         end = self._machine.stable_offset
-        if _RANGES_MAX in (len(candidates), len(already_gone)):
+        is_too_scattered = _RANGES_MAX in (len(candidates), len(already_gone))
+        if is_too_scattered:
             account.history = account.history._replace(complete_from=end)
         else:
             removed = _difference(candidates, already_gone)
             account.history = account.history.added(removed, end, cause, False, now_ms)
+
+
+class _Backlog(NamedTuple):
+    """Counts the records from a stream's position on."""
+
+    waiting: int  # The stream has yet to read these.
+    addressed: int  # These follow, and are addressed to single queues.
 
 
 class Deletion:
@@ -86,25 +98,31 @@ class Deletion:
             for queue in queues
             if queue.account is not None and queue.settled.floor < end
         ]
-        # Thousands of abandoned groups share one position, which is then measured only once.
+        # The ids and accounts of the affected streams, by position. Thousands of abandoned groups
+        # share one position, which is then measured only once.
         self._streams: dict[int, list[tuple[str, Account]]] = {}
-        for subscription_id, stored in (
-            () if machine.accounts.is_empty else machine.accounts.items()
-        ):
+        if not machine.accounts.is_empty:
+            self._find_streams_below(end)
+        self._backlogs = {position: self._backlog(position) for position in self._streams}
+
+    def _find_streams_below(self, end: int) -> None:
+        """Fills `_streams`, and counts the streams' consumed records while these still exist."""
+        machine = self._machine
+        for subscription_id, stored in machine.accounts.items():
             if stored.counted_below < end and stored.pooled_at is None:
                 position = balance.stable_position(machine, subscription_id)
                 account = _count_commits(machine, subscription_id, position)
                 if position < end:
                     position = max(position, machine.first_offset)
                     self._streams.setdefault(position, []).append((subscription_id, account))
-        self._backlogs = list(map(self._backlog, self._streams))
 
-    def _backlog(self, position: int) -> tuple[int, int]:
-        """Returns how many records a stream has yet to read, and how many of the records after
-        those are addressed to a single queue."""
+    def _backlog(self, position: int) -> _Backlog:
         machine = self._machine
         end = self._machine.shared_end
-        return machine.count_records(position, end), machine.count_records(max(position, end))
+        return _Backlog(
+            waiting=machine.count_records(position, end),
+            addressed=machine.count_records(max(position, end)),
+        )
 
     def count(self, cause: Cause, ranges: Sequence[Range]) -> None:
         """Books what each subscription has lost. The sorted ranges cover the deleted records."""
@@ -115,14 +133,14 @@ class Deletion:
             note_deletion(machine, cause, ranges)
         for removal in self._queues:
             removal.count(cause, ranges)
-        for (position, accounts), before in zip(self._streams.items(), self._backlogs, strict=True):
-            waiting_before, addressed_before = before
-            waiting, addressed = self._backlog(position)
+        for position, accounts in self._streams.items():
+            before = self._backlogs[position]
+            after = self._backlog(position)
             unread = (max(position, first), end)
             is_exact = len(ranges) == 1 and cause is not Cause.COMPACTION
             for subscription_id, account in accounts:
-                account.filtered += addressed_before - addressed
-                if records := waiting_before - waiting:
+                account.filtered += before.addressed - after.addressed
+                if records := before.waiting - after.waiting:
                     self._count_stream(subscription_id, account, cause, records, unread, is_exact)
         if self._streams:
             self._pool_abandoned()
@@ -159,7 +177,7 @@ class Deletion:
             if subscription_id != POOL_ID
         }
         if pooled_ids := sorted(abandoned)[UNPOOLED_STREAMS_MAX:]:
-            self._machine.accounts.pool(abandoned[one] for one in pooled_ids)
+            self._machine.accounts.pool(abandoned[pooled_id] for pooled_id in pooled_ids)
 
 
 def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> None:
@@ -192,7 +210,7 @@ def count_stream_move(
     now_ms = machine.wall_time_ms
     if position >= before and not cause:
         if stored.pooled_at is not None:
-            machine.accounts.edit(subscription_id)
+            machine.accounts.edit(subscription_id)  # This takes the stream out of the pool.
         return
     account = _count_commits(machine, subscription_id, before)
     account.counted_below = position

@@ -3,6 +3,9 @@
 The leader removes them with a Trim command. Records are settled individually, but only whole
 batches can be removed. Runs of settled records are therefore looked up in the record index, the
 longest first and a limited number at a time.
+
+Sets of offsets are bitmaps, one for each *block*: bit i of block `number` stands for the offset
+`number` * BLOCK_OFFSETS + i. A *hole* is a run of removed batches.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ class ConsumedBatches:
 
     def __init__(self) -> None:
         self.is_exhausted = False  # The last call has covered the partition, and found nothing.
-        self._resume_offset = 0
+        self._resume_offset = 0  # where the next scan begins; 0 after a scan that reached the end
         self._without_batch: dict[Run, None] = {}  # runs known to contain no whole batch
 
     def find(
@@ -47,25 +50,46 @@ class ConsumedBatches:
         removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
         end = min(removable.end, machine.stable_offset, machine.next_offset - 1)
         begin = max(first_offset, self._resume_offset)
+        removable_runs = self._scan(machine, removable, begin, end)
+        holes = self._look_up(machine, batch_at, removable_runs)
+        has_scanned_all = begin == first_offset and not self._resume_offset
+        self.is_exhausted = has_scanned_all and len(self._without_batch) == len(removable_runs)
+        return tuple(sorted(holes))
+
+    def _scan(
+        self, machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
+    ) -> list[Run]:
+        """Returns the removable runs within the limits of one scan, and notes where to resume."""
         self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
         end = min(end, begin + _OFFSETS_PER_SCAN)
-        settled = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
-        if len(settled) == _RUNS_PER_SCAN:
-            _, self._resume_offset = settled[-1]
-        without_batch = {run: None for run in settled if run in self._without_batch}
+        removable_runs = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
+        if len(removable_runs) == _RUNS_PER_SCAN:
+            _, self._resume_offset = removable_runs[-1]
+        return removable_runs
+
+    def _look_up(
+        self, machine: PartitionMachine, batch_at: FindBatch, removable_runs: list[Run]
+    ) -> list[Hole]:
+        """Returns the whole batches of the longest runs, and remembers the runs that have none."""
+        without_batch = {run: None for run in removable_runs if run in self._without_batch}
         candidates = (
-            run for run in settled if run not in without_batch and machine.holes.has_room_for(*run)
+            run
+            for run in removable_runs
+            if run not in without_batch and machine.holes.has_room_for(*run)
         )
         holes = []
-        for run in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=lambda run: run[1] - run[0]):
+        for run in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=_length):
             if hole := _whole_batches(batch_at, *run):
                 holes.append(hole)
             else:
                 without_batch[run] = None
         self._without_batch = without_batch
-        has_scanned_all = begin == first_offset and not self._resume_offset
-        self.is_exhausted = has_scanned_all and len(without_batch) == len(settled)
-        return tuple(sorted(holes))
+        return holes
+
+
+def _length(run: Run) -> int:
+    first, end = run
+    return end - first
 
 
 class _RemovableRecords:
@@ -81,10 +105,10 @@ class _RemovableRecords:
     ) -> None:
         queue_by_id = {name: machine.queues.get(name) for name in subscription_ids}
         self._queues = [queue for queue in queue_by_id.values() if queue is not None]
-        positions = [
+        stream_positions = [
             machine.done_below(name) for name, queue in queue_by_id.items() if queue is None
         ]
-        ends = positions + [queue.cursor for queue in self._queues]
+        ends = stream_positions + [queue.cursor for queue in self._queues]
         # Streams consume in order, so only queues can leave holes.
         self._consumed_end = min(ends) if self._queues else 0
         self._departed = machine.redrives.departed if machine.redrives.is_used else None
@@ -117,10 +141,9 @@ def _runs(
     machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
 ) -> Iterator[Run]:
     """Yields the maximal runs of removable records that are still stored."""
-    position = machine.live_offset(begin)
-    for hole in (*machine.holes.within(position, end), None):
-        first = stop = position
-        for number, bits in by_block(position, end if hole is None else hole.first_offset):
+    for stored_first, stored_end in _between_holes(machine, begin, end):
+        first = stop = stored_first  # the run so far, which may continue in the next block
+        for number, bits in by_block(stored_first, stored_end):
             for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & removable.block(number)):
                 if run_first != stop:
                     if first < stop:
@@ -129,7 +152,14 @@ def _runs(
                 stop = run_last + 1
         if first < stop:
             yield first, stop
-        position = end if hole is None else hole.next_offset
+
+
+def _between_holes(machine: PartitionMachine, begin: int, end: int) -> Iterator[Run]:
+    position = machine.live_offset(begin)
+    for hole in machine.holes.within(position, end):
+        yield position, hole.first_offset
+        position = hole.next_offset
+    yield position, end
 
 
 def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]:
@@ -147,23 +177,25 @@ def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]
 
 def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
     """Returns the batches that lie entirely within first <= offset < end."""
-    batch = batch_at(first)
-    last = batch_at(end - 1)
-    if batch is None or last is None:
+    first_batch = batch_at(first)
+    last_batch = batch_at(end - 1)
+    if first_batch is None or last_batch is None:
         return None
-    first_offset = batch.base_offset
-    start_bytes = batch.start_bytes
-    first_index = batch.entry_index
+    first_offset = first_batch.base_offset
+    start_bytes = first_batch.start_bytes
+    first_index = first_batch.entry_index
     if first_offset < first:  # The first batch begins before the run, so it stays.
-        first_offset = batch.next_offset
-        start_bytes += batch.stored_bytes
+        first_offset = first_batch.next_offset
+        start_bytes += first_batch.stored_bytes
         first_index += 1
-    next_offset = min(last.base_offset, end)  # compaction may have emptied the batches before it
-    end_bytes = last.start_bytes
-    last_index = last.entry_index - 1
-    if last.next_offset <= end:  # The last batch ends within the run, so it goes too.
-        next_offset = last.next_offset
-        end_bytes += last.stored_bytes
+    next_offset = min(
+        last_batch.base_offset, end
+    )  # compaction may have emptied the batches before it
+    end_bytes = last_batch.start_bytes
+    last_index = last_batch.entry_index - 1
+    if last_batch.next_offset <= end:  # The last batch ends within the run, so it goes too.
+        next_offset = last_batch.next_offset
+        end_bytes += last_batch.stored_bytes
         last_index += 1
     if first_offset >= next_offset or first_index > last_index:
         return None

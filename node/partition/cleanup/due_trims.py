@@ -1,4 +1,9 @@
-"""Decides, on a partition's leader, which records retention removes with a Trim command."""
+"""Decides, on a partition's leader, which records retention removes with a Trim command.
+
+A Trim removes a prefix of the partition, and *holes*: runs of batches between records that stay.
+Sets of offsets are bitmaps, one for each *block*: bit i of block `number` stands for the offset
+`number` * BLOCK_OFFSETS + i.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +57,9 @@ class DelayedBatches:
 
     def __init__(self) -> None:
         self.scanned_end = 0
-        self._blocks: dict[int, _Block] = {}
-        self._cutoff_ms = 0
-        self._rows_left = 0
+        self._blocks: dict[int, _Block] = {}  # by number, in the order of their next rescan
+        self._cutoff_ms = 0  # of the latest step
+        self._rows_left = 0  # what remains of that step's ROWS_PER_STEP
 
     def advance(self, scan: ScanBatches, first_offset: int, end: int, cutoff_ms: int) -> None:
         """Scans one step towards `end`, keeping the batches due at or after `cutoff_ms`."""
@@ -66,6 +71,10 @@ class DelayedBatches:
         self.scanned_end = max(self.scanned_end, first_offset)
         if self.scanned_end < end:
             self._scan_ahead(scan, end)
+        self._release_expired(scan, first_offset, cutoff_ms)
+
+    def _release_expired(self, scan: ScanBatches, first_offset: int, cutoff_ms: int) -> None:
+        """Forgets trimmed and wholly expired blocks, and rescans partly expired ones."""
         for number, block in list(self._blocks.items()):
             stop = min(self.scanned_end, (number + 1) * BLOCK_OFFSETS)
             if stop <= first_offset or block.last_due_at_ms < cutoff_ms:
@@ -81,7 +90,7 @@ class DelayedBatches:
         needed = {}
         for number, block in self._blocks.items():
             skipped = min(BLOCK_OFFSETS, max(0, first_offset - number * BLOCK_OFFSETS))
-            bits = (block.bits >> skipped) << skipped
+            bits = (block.bits >> skipped) << skipped  # without the offsets below `first_offset`
             settled = bits if len(machine.queues) else 0
             for queue in machine.queues:
                 settled &= queue.settled.block(number)
@@ -136,6 +145,7 @@ class DueTrims:
 
     @property
     def is_exhausted(self) -> bool:
+        """Whether the last call of `next` has checked the whole partition, and found no hole."""
         return self._consumed.is_exhausted and not self.is_partial
 
     def _scan_aged(self, machine: PartitionMachine, batch_at: FindBatch, cutoff_ms: int) -> int:
@@ -186,10 +196,9 @@ class DueTrims:
             expired_end = max(expired_end, aged_end)
             # The prefix ends at the first delayed batch. Expired batches beyond it become holes.
             kept_from = expired_end
-            if delayed := self._delayed.needed(machine, first_offset):
-                number = min(delayed)
-                offset, _ = next(runs(number * BLOCK_OFFSETS, delayed[number]))
-                kept_from = min(kept_from, _batch_start(batch_at, offset))
+            delayed = self._delayed.needed(machine, first_offset)
+            if delayed:
+                kept_from = min(kept_from, _batch_start(batch_at, _lowest_offset(delayed)))
             first_offset = max(first_offset, kept_from)
         for queue in machine.queues:
             if queue.dead_letters:  # Their records have yet to be copied.
@@ -205,6 +214,12 @@ class DueTrims:
         )
         is_due = holes or first_offset > machine.first_offset
         return Trim(stamp, first_offset, holes) if is_due else None
+
+
+def _lowest_offset(bits_by_block: dict[int, int]) -> int:
+    number = min(bits_by_block)
+    offset, _ = next(runs(number * BLOCK_OFFSETS, bits_by_block[number]))
+    return offset
 
 
 def _batch_start(batch_at: FindBatch, offset: int) -> int:

@@ -52,6 +52,7 @@ class Holes:
         """Adds a hole. Returns False if it overlaps another or would exceed HOLES_MAX."""
         holes = self._holes
         at = bisect_left(holes, hole.first_offset, key=_first_offset)
+        # holes[begin:end] will be the neighbors that touch the new hole, and merge with it.
         begin = at
         end = at
         if at and holes[at - 1].next_offset >= hole.first_offset:
@@ -123,6 +124,7 @@ class Holes:
         return self.records - records, self.stored_bytes - size
 
     def _count(self, hole: Hole, sign: int) -> None:
+        """Updates the totals for a hole that is added (`sign` is 1) or dropped (-1)."""
         self.records += sign * (hole.next_offset - hole.first_offset)
         self.stored_bytes += sign * hole.stored_bytes
         self._totals = []

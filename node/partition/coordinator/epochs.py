@@ -1,7 +1,8 @@
 """Applies the commands of producers that are identified by their epoch alone, as Kafka's are.
 
 Each function modifies its row in place, and returns the reply or raises Refusal. The row of an
-unknown transactional id has no `key`. rows.py defines the states and the verdicts.
+unknown transactional id has no `key`. A reply's verdict is DONE, WAIT (ask again later) or NEEDS_ID
+(ask again with a new producer id). A transaction is ENDING while partitions learn the outcome.
 
 `row.producer` is the current producer id and epoch. `row.previous` is the one before, and
 `row.change` states why that ended, so that a repeated request is told from a fenced producer's.
@@ -33,14 +34,8 @@ def open_id(
 ) -> own.CoordinatorReply:
     """Begins a new epoch, as for InitProducerId. A command that names a producer renews that one,
     and any other takes the id over."""
-    claimed = command.client.producer
     is_renewal = command.client.HasField("producer")
-    is_repeat = bool(row.key) and row.opening_attempt == command.attempt
-    if is_renewal and row.key and claimed != row.producer and not is_repeat:
-        if claimed != row.previous or not row.change:
-            raise _fenced(row)
-        is_repeat = row.change == own.EPOCH_CHANGE_RENEWED
-    if is_repeat:
+    if _is_repeated_opening(row, command, is_renewal):
         return reply(row, WAIT if row.transaction.state in ENDING else rows.DONE)
     if _needs_id(row, command):
         return reply(row, NEEDS_ID)
@@ -55,6 +50,22 @@ def open_id(
     row.opening_attempt = command.attempt
     row.is_unused = True
     return reply(row, WAIT if row.transaction.state in ENDING else rows.DONE)
+
+
+def _is_repeated_opening(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, is_renewal: bool
+) -> bool:
+    """Returns whether the command has begun its epoch already. Refuses a fenced producer."""
+    if not row.key:
+        return False
+    if row.opening_attempt == command.attempt:
+        return True
+    claimed = command.client.producer
+    if not is_renewal or claimed == row.producer:
+        return False
+    if claimed != row.previous or not row.change:
+        raise _fenced(row)
+    return row.change == own.EPOCH_CHANGE_RENEWED
 
 
 def join(
@@ -86,9 +97,14 @@ def join(
 def decide(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply:
-    """Commits or aborts the open transaction, as for EndTxn. A repeat gets the same answer."""
+    """Commits or aborts the open transaction, as for EndTxn. A repeat gets the same answer.
+
+    With `raises_epoch`, as in Kafka's newer protocol, each end also begins a new epoch. Such an
+    abort needs no open transaction, so a producer can recover by it from a timeout.
+    """
     commits = command.decide.commit
     raises_epoch = command.decide.raises_epoch
+    is_abort_with_new_epoch = raises_epoch and not commits
     producer = command.client.producer
     state = row.transaction.state
     if producer != row.producer or not row.key:
@@ -99,18 +115,19 @@ def decide(
                 raise _not_open("the transaction has ended with the other outcome")
             return reply(row)
         is_interrupted = is_previous and row.change == own.EPOCH_CHANGE_INTERRUPTED
-        if commits or not (is_interrupted and raises_epoch):
+        if not (is_interrupted and is_abort_with_new_epoch):
             return _outdated(row, command)
     elif state == OPEN and row.transaction.HasField("client"):
         raise _not_open("the open transaction belongs to a native client")
-    if state != OPEN and (commits or not raises_epoch):
+    if state != OPEN and not is_abort_with_new_epoch:
+        # `is_unused` means that the row's transaction is from before the id was last opened.
         is_repeat = not row.is_unused and state in (COMMITS if commits else ABORTS)
         if raises_epoch or not is_repeat:
             raise _not_open("the producer has no open transaction")
         return reply(row)
-    if command.decide.number not in (0, row.transaction.number):
+    if command.decide.number not in (0, row.transaction.number):  # 0 matches any transaction.
         raise Refusal(errors.REASON_OPERATION_CONFLICT, "another transaction is open")
-    if commits and now.holds_commits:
+    if commits and now.holds_commits:  # A backup is under way.
         return reply(row, WAIT)
     if raises_epoch and _needs_id(row, command):
         return reply(row, NEEDS_ID)

@@ -3,7 +3,7 @@
 A row belongs to one transactional id or session, and holds its latest transaction. That is OPEN,
 then COMMITTING or ABORTING until all its participants (partitions) know the outcome, and then
 COMMITTED or ABORTED. A delegated transaction commits in its only partition, so that partition
-decides the outcome.
+decides the outcome. Only a native client's transaction has the field `client`; Kafka's do not.
 
 A reply has a verdict: DONE, RUN the step, WAIT and ask again, or ask again with a spare producer id
 (NEEDS_ID).
@@ -27,13 +27,14 @@ OWN_UNFINISHED_MAX = UNFINISHED_MAX // 2
 PARTICIPANTS_MAX = 10_000
 TRANSACTION_BYTES_MAX = 1 << 30
 STEPS_MAX = 10_000
+# An idle row is forgotten after these times. From CROWDED_ROWS rows on, ids are forgotten sooner.
 SESSION_IDLE_MS = 600_000
 ID_IDLE_MS = 7 * 86_400_000
 CROWDED_ID_IDLE_MS = 3_600_000
 CROWDED_ROWS = OWN_ROWS_MAX * 9 // 10
 # Kafka's epochs have 15 bits. The last value is kept for an abort, which cannot wait for a new id.
 EPOCH_MAX = 32_766
-COMMITS_KEPT = 8
+COMMITS_KEPT = 8  # A row remembers the last commit of so many epochs, to answer late repeats.
 
 State = pb.TransactionState
 EMPTY = pb.TRANSACTION_STATE_EMPTY
@@ -59,13 +60,13 @@ class Circumstances:
 
     log_time_ms: int
     wall_time_ms: int
-    next_number: int
+    next_number: int  # for a transaction that begins now
     free_producer_id: int  # 0 if there is none
     row_count: int
     unfinished_count: int
     own_row_count: int
     own_unfinished_count: int
-    holds_commits: bool
+    holds_commits: bool  # Commits must wait, because a backup is under way.
 
 
 class Refusal(Exception):
@@ -98,6 +99,7 @@ def is_idle(row: own.CoordinatorRow, now: Circumstances) -> bool:
 
 
 def is_undecided(transaction: own.CoordinatedTransaction) -> bool:
+    """Returns whether it may still commit. A delegated commit may win against a logged abort."""
     return transaction.state == OPEN or (transaction.is_delegated and transaction.state == ABORTING)
 
 
@@ -106,6 +108,7 @@ def over_limit(name: str, value: int, text: str) -> Refusal:
 
 
 def create(row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances) -> None:
+    """Fills in the row of a new transactional id or session. Raises Refusal at a limit."""
     for count, limit in (now.row_count, ROWS_MAX), (now.own_row_count, OWN_ROWS_MAX):
         if count >= limit:
             text = f"the coordinator has {limit} transactional ids and sessions: reuse them"
@@ -115,6 +118,7 @@ def create(row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circum
 
 
 def check_room(now: Circumstances) -> None:
+    """Raises Refusal unless another transaction may begin."""
     for count, limit in (
         (now.unfinished_count, UNFINISHED_MAX),
         (now.own_unfinished_count, OWN_UNFINISHED_MAX),
@@ -138,6 +142,7 @@ def begin(row: own.CoordinatorRow, producer_id: int, timeout_ms: int, now: Circu
 
 
 def enlist(transaction: own.CoordinatedTransaction, group_ids: Iterable[int]) -> None:
+    """Adds partitions, given by their Raft groups, to the participants."""
     joined = dict.fromkeys((*transaction.participants, *group_ids))
     if len(joined) > PARTICIPANTS_MAX:
         text = f"a transaction may involve {PARTICIPANTS_MAX} partitions"
@@ -149,7 +154,7 @@ def commit(row: own.CoordinatorRow) -> None:
     transaction = row.transaction
     transaction.state = COMMITTING if transaction.participants else COMMITTED
     transaction.running_attempt = 0
-    if transaction.HasField("client"):
+    if transaction.HasField("client"):  # The commit replaces any earlier one of the same epoch.
         if row.commits and row.commits[-1].producer == transaction.client.producer:
             del row.commits[-1]
         row.commits.append(transaction.client)
@@ -185,10 +190,11 @@ def abort_if_late(row: own.CoordinatorRow, now: Circumstances) -> None:
 
 
 def finish(row: own.CoordinatorRow, report: own.FinishTransaction) -> None:
+    """Applies the report that all participants have ended the transaction."""
     transaction = row.transaction
     if transaction.number != report.number or transaction.state not in UNFINISHED:
         return
-    if transaction.is_delegated and report.is_committed:
+    if transaction.is_delegated and report.is_committed:  # The partition overrules an abort.
         transaction.abort_cause = errors.REASON_UNSPECIFIED
         transaction.abort_message = ""
         transaction.steps = 1
@@ -208,6 +214,7 @@ def aborted(transaction: own.CoordinatedTransaction) -> errors.Error:
 
 
 def reply(row: own.CoordinatorRow, verdict: own.CoordinatorVerdict = DONE) -> own.CoordinatorReply:
+    """Describes the row's transaction, without its participants, which may be thousands."""
     answer = own.CoordinatorReply(
         verdict=verdict, transaction=row.transaction, producer=row.producer
     )

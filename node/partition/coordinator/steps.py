@@ -5,6 +5,10 @@ error describes the transaction that the command names, which need not be the ro
 
 A step is one request of the client. An attempt is one node's try at it: the node calls
 `begin_step`, writes to the partitions, and calls `complete_step`. Only one attempt runs at a time.
+`transaction.steps` counts the completed steps, and so is the number of the next one.
+
+The row of an unknown transactional id or session has no `key`. rows.py defines the states, and the
+verdicts of replies.
 """
 
 from __future__ import annotations
@@ -33,15 +37,16 @@ def begin_step(
     outcome."""
     step = command.begin_step
     if not _is_latest(row, command):
-        answer = _begin(row, command, now)
+        answer = _make_latest(row, command, now)
         if answer is not None:
             return answer
     transaction = row.transaction
-    if transaction.state in rows.COMMITS and step.step >= transaction.steps:
+    is_repeat = step.step < transaction.steps
+    if transaction.state in rows.COMMITS and not is_repeat:
         raise Refusal(errors.REASON_TRANSACTION_NOT_OPEN, "an earlier step has committed it")
-    if transaction.state == OPEN and step.commits and step.step < transaction.steps:
+    if transaction.state == OPEN and step.commits and is_repeat:
         raise Refusal(errors.REASON_BAD_REQUEST, f"step {step.step} has run without a commit")
-    if transaction.state != OPEN or step.step < transaction.steps:
+    if transaction.state != OPEN or is_repeat:
         return _outcome(row)
     if step.step > transaction.steps:
         rows.abort(row, errors.REASON_BAD_REQUEST, f"its step {transaction.steps} is missing")
@@ -51,7 +56,7 @@ def begin_step(
     if step.is_empty:
         return _complete(row, command, step.commits, now)
     try:
-        _start(transaction, command, now)
+        _start_attempt(transaction, command, now)
     except Refusal as refusal:
         rows.abort(row, refusal.error.reason, refusal.error.message)
         return _outcome(row)
@@ -74,9 +79,10 @@ def abort(
 ) -> own.CoordinatorReply:
     """Aborts a transaction, even one that has not begun, since its first step may arrive later."""
     if not _is_latest(row, command):
-        if (answer := _past_outcome(row, command) or _supersede(row)) is not None:
+        answer = _past_outcome(row, command) or _supersede(row)
+        if answer is not None:
             return answer
-        _open(row, command, 0, now)
+        _open_transaction(row, command, producer_id=0, now=now)
     if row.transaction.state == OPEN:
         rows.abort(row, command.abort.cause, command.abort.message)
     return _outcome(row)
@@ -90,14 +96,15 @@ def await_outcome(
     return reply(row, WAIT if rows.is_undecided(row.transaction) else rows.DONE)
 
 
-def _begin(
+def _make_latest(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
 ) -> own.CoordinatorReply | None:
     """Makes the command's transaction the row's latest, or returns why that is not possible."""
     step = command.begin_step
-    if (answer := _past_outcome(row, command) or _supersede(row)) is not None:
+    answer = _past_outcome(row, command) or _supersede(row)
+    if answer is not None:
         return answer
-    if step.step and not row.key:
+    if step.step and not row.key:  # The row has expired since the first step.
         if step.commits:
             return _forgotten()
         return _ended(ABORTED, errors.REASON_TRANSACTION_TIMED_OUT, "its session has expired")
@@ -105,11 +112,11 @@ def _begin(
     producer_id = row.producer.producer_id or now.free_producer_id or command.spare_producer_id
     if not producer_id:
         return reply(row, NEEDS_ID)
-    _open(row, command, producer_id, now)
+    _open_transaction(row, command, producer_id, now)
     return None
 
 
-def _open(
+def _open_transaction(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, producer_id: int, now: Circumstances
 ) -> None:
     if not row.key:
@@ -118,7 +125,7 @@ def _open(
     row.transaction.client.CopyFrom(command.client)
 
 
-def _start(
+def _start_attempt(
     transaction: own.CoordinatedTransaction, command: own.CoordinatorCommand, now: Circumstances
 ) -> None:
     """Marks the attempt as running, and adds the step's partitions. Raises Refusal at a limit."""
@@ -141,6 +148,7 @@ def _start(
 def _complete(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, commits: bool, now: Circumstances
 ) -> own.CoordinatorReply:
+    """Counts the step as completed. A commit waits while a backup holds commits back."""
     transaction = row.transaction
     if commits and now.holds_commits and (transaction.participants or command.always_obeys_holds):
         return reply(row, WAIT)
@@ -159,6 +167,7 @@ def _is_latest(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> bool
 
 
 def _outcome(row: own.CoordinatorRow) -> own.CoordinatorReply:
+    """Replies with the transaction's state, or WAIT if its partition may overrule an abort."""
     is_in_doubt = row.transaction.state != OPEN and rows.is_undecided(row.transaction)
     return reply(row, WAIT if is_in_doubt else rows.DONE)
 
@@ -182,7 +191,8 @@ def _past_outcome(
         return _ended(ABORTED, errors.REASON_PRODUCER_EXPIRED, "its transactional id has expired")
     is_same_epoch = row.transaction.HasField("client") and latest.producer == client.producer
     is_fenced = client.producer != row.producer
-    if not is_fenced and not (is_same_epoch and client.number < latest.number):
+    is_superseded = is_same_epoch and client.number < latest.number
+    if not is_fenced and not is_superseded:
         return None
     last_committed = next(
         (commit.number for commit in row.commits if commit.producer == client.producer), 0
@@ -194,16 +204,14 @@ def _past_outcome(
     if not is_fenced:
         return _ended(ABORTED, errors.REASON_UNSPECIFIED, "its client began another transaction")
     text = "a newer producer has opened its transactional id"
-    if (
-        not last_committed
-        and len(row.commits) == rows.COMMITS_KEPT
-        and _precedes(client, row.commits[0])
-    ):
+    is_history_full = len(row.commits) == rows.COMMITS_KEPT
+    if not last_committed and is_history_full and _may_precede(client, row.commits[0]):
         raise Refusal(errors.REASON_PRODUCER_FENCED, text)  # Its commits are forgotten.
     return _ended(ABORTED, errors.REASON_PRODUCER_FENCED, text)
 
 
-def _precedes(one: own.ClientTransaction, other: own.ClientTransaction) -> bool:
+def _may_precede(one: own.ClientTransaction, other: own.ClientTransaction) -> bool:
+    """Compares their epochs. Those of different producer ids have no known order."""
     first = one.producer
     second = other.producer
     return first.producer_id != second.producer_id or first.epoch < second.epoch

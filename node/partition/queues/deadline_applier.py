@@ -1,4 +1,8 @@
-"""Applies the steps of a turn that concern the deadlines of leases: extensions and expiries."""
+"""Applies the steps of a turn that concern the deadlines of leases: extensions and expiries.
+
+A *turn* is a batch of changes to one queue (turn.py). `bits` selects records of a lease: bit i
+stands for its base offset + i. The outcome SETTLED means here that an extension has succeeded.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,8 @@ class DeadlineApplier:
                 self._expire(lease_id, lease, bits, held_by_lost.get(lease.session, 0))
 
     def _expire(self, lease_id: int, lease: Lease, bits: int, held_by_lost: int = 0) -> None:
-        """Ends the lease of some records. `held_by_lost` is 0 unless their consumer is lost."""
+        """Ends the lease of some records. If their consumer is lost, `held_by_lost` is the number
+        of records that it held in all, and otherwise 0."""
         if bits != lease.bits:
             lease = replace(lease, expired=lease.expired | bits)
         self._queue.leases.remove(lease_id, lease, bits)

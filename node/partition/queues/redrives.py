@@ -8,6 +8,9 @@ This module serves both ends: the dead-letter partition that they leave, and the
 where they become records for one subscription only. Their departure is logged first, with a number
 for each. The source remembers the last number (dead_letters.py), and so detects a repeat. Departed
 letters are hidden from readers, and trimmed once all earlier records are.
+
+An *operation* is one redrive that a user has requested. It consists of *transfers*, each of which
+moves some letters to one partition, between a Redrive and an EndRedrive command.
 """
 
 from __future__ import annotations
@@ -23,11 +26,9 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _CORE = b"redrives/core"
 _DEPARTED = b"redrives/departed/"
-# The operation, its end offset and its count; the next number; the first and the end offset of the
-# returned records; the floor of the departed ones. If letters are in transit, a row follows:
-# number, base offset and partition; the lengths of the bits, the topic id and the subscription id.
+# The core segment is a head, followed by a transfer if there is one. `_encode` lists their fields.
 _HEAD = struct.Struct("<QQQQQQQ")
-_ROW = struct.Struct("<QQIIHH")
+_TRANSFER = struct.Struct("<QQIIHH")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +50,10 @@ class Redrives:
 
     def __init__(self) -> None:
         self.departing: DepartingLetters | None = None
-        self.departed = SettledOffsets()
+        self.departed = SettledOffsets()  # Its "unsettled" offsets are the letters still here.
         self._operation = 0  # the number of the latest redrive
         self._end_offset = 0  # It covers the dead letters below this offset.
-        self._count = 0  # It has moved this many, including those in transit.
+        self._moved_count = 0  # It has moved this many, including those in transit.
         self._next_number = 1  # of the next dead letter to depart
         # The latest run of returned records is _returned_from <= offset < _returned_to.
         self._returned_from = 0
@@ -72,10 +73,10 @@ class Redrives:
         if command.operation > self._operation:
             self._operation = command.operation
             self._end_offset = next_offset
-            self._count = 0
+            self._moved_count = 0
         bits = self.departed.unsettled(command.base_offset, command.bits)
         if bits and self.departing is None:
-            self._count += bits.bit_count()
+            self._moved_count += bits.bit_count()
             if command.subscription_id:
                 self.departing = DepartingLetters(
                     self._next_number,
@@ -86,19 +87,22 @@ class Redrives:
                     command.partition,
                 )
                 self._next_number += bits.bit_count()
-            else:
+            else:  # Letters without a destination are deleted.
                 self.departed.add(command.base_offset, bits)
-        return Redriven(self._end_offset, self._count)
+        return Redriven(self._end_offset, self._moved_count)
 
     def forget_operation(self) -> None:
         """Prepares a backup for a cluster that numbers its operations anew. Dead letters that were
         on their way stay here."""
         self.departing = None
-        self._operation = min(self._operation, 1)
+        self._operation = min(self._operation, 1)  # `is_used` must keep its value.
 
     def continue_promoted(self, letters: DepartingLetters | None, ids: Mapping[str, str]) -> None:
-        """Resumes a transfer that the source of a mirror had begun, if its destination has new ids.
-        Later transfers avoid the numbers that the source may have used."""
+        """Resumes, in a promoted mirror, a transfer that the mirrored cluster had begun.
+
+        `ids` maps that cluster's ids to ours, and must include the destination. Later transfers
+        skip the numbers that the other cluster may have used.
+        """
         self._next_number += SKIPPED_LETTER_NUMBERS
         if letters is not None and letters.topic_id in ids and letters.subscription_id in ids:
             self.departing = replace(
@@ -110,7 +114,7 @@ class Redrives:
     def state_of(self, operation: int) -> Redriven | None:
         """Returns an operation's progress, or None if it has not begun or was superseded."""
         is_last = operation == self._operation
-        return Redriven(self._end_offset, self._count) if is_last else None
+        return Redriven(self._end_offset, self._moved_count) if is_last else None
 
     def end(self, command: EndRedrive) -> Redriven:
         """Applies EndRedrive. A repeat changes nothing."""
@@ -121,8 +125,8 @@ class Redrives:
             if command.have_arrived:
                 self.departed.add(letters.base_offset, letters.bits)
             else:
-                self._count -= letters.bits.bit_count()
-        return Redriven(self._end_offset, self._count)
+                self._moved_count -= letters.bits.bit_count()
+        return Redriven(self._end_offset, self._moved_count)
 
     @property
     def is_used(self) -> bool:
@@ -200,7 +204,7 @@ class Redrives:
         head = VERSION_BYTE + _HEAD.pack(
             self._operation,
             self._end_offset,
-            self._count,
+            self._moved_count,
             self._next_number,
             self._returned_from,
             self._returned_to,
@@ -210,17 +214,33 @@ class Redrives:
         if letters is None:
             return head
         bits = bytes_of(letters.bits)
-        texts = letters.topic_id.encode(), letters.subscription_id.encode()
-        numbers = letters.first_number, letters.base_offset, letters.partition
-        return b"".join((head, _ROW.pack(*numbers, len(bits), *map(len, texts)), bits, *texts))
+        topic_id = letters.topic_id.encode()
+        subscription_id = letters.subscription_id.encode()
+        transfer = _TRANSFER.pack(
+            letters.first_number,
+            letters.base_offset,
+            letters.partition,
+            len(bits),
+            len(topic_id),
+            len(subscription_id),
+        )
+        return b"".join((head, transfer, bits, topic_id, subscription_id))
 
     def _decode(self, data: bytes) -> None:
         reader = SegmentReader(_CORE, data)
-        self._operation, self._end_offset, self._count, *rest = reader.numbers(_HEAD)
-        self._next_number, self._returned_from, self._returned_to, floor = rest
-        self.departed.raise_to(floor)
+        (
+            self._operation,
+            self._end_offset,
+            self._moved_count,
+            self._next_number,
+            self._returned_from,
+            self._returned_to,
+            departed_floor,
+        ) = reader.numbers(_HEAD)
+        self.departed.raise_to(departed_floor)
         if not reader.is_at_end:
-            number, base_offset, partition, bits_size, topic_size, id_size = reader.numbers(_ROW)
+            transfer = reader.numbers(_TRANSFER)
+            number, base_offset, partition, bits_size, topic_size, id_size = transfer
             bits = int.from_bytes(reader.take(bits_size), "little")
             topic_id = reader.text(topic_size)
             subscription_id = reader.text(id_size)

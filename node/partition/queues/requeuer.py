@@ -1,7 +1,8 @@
 """Requeues or dead-letters the records whose lease has ended without an acknowledgement.
 
-To *give up* records is to make them dead letters. The methods take a row and the `bits` of some of
-its records.
+To *give up* records is to make them dead letters. A *row* is a lease or a group of waiting records,
+which share one *history* of deliveries and failures. The methods take a row and the `bits` of some
+of its records: bit i stands for the row's base offset + i. `after_loss` explains *suspects*.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, STORED_BY_
 SUSPECTS_AT_FIRST_LOSS_MAX = 256
 
 _OFFSETS_MAX = 4_096  # from the first to the last record of a row
-_NEWEST_IDS = 256  # Candidates are chosen by id, so that every replica finds the same ones.
+_NEWEST_IDS = 256  # Rows to merge into are chosen by id, so that every replica finds the same ones.
 _MINUTE_MS = 60_000
 
 
@@ -39,9 +40,11 @@ class Requeuer:
         self._machine_version = queue.context.machine_version
         is_crowded = 0 < turn.retry_rows_max <= len(queue.waiting)
         self._retry_rows = RetryRows(queue.waiting) if is_crowded else None
-        # Each of these caches has the inputs and the result of the last derivation.
-        self._last_failure: tuple[object, History] | None = None
-        self._last_loss: tuple[object, tuple[History, bool]] | None = None
+        # The caches of `_with_failure` and `after_loss`: the last arguments, and their result.
+        self._failure_key: tuple[History, str | None] | None = None
+        self._failure_result: History | None = None
+        self._loss_key: tuple[History, int, bool] | None = None
+        self._loss_result: tuple[History, bool] | None = None
 
     def requeue(
         self, row: Lease | Waiting, bits: int, due_at_ms: int = 0, reason: str | None = None
@@ -85,12 +88,12 @@ class Requeuer:
         if self._machine_version >= features.SUSPECTS and not self._turn.counts_every_delivery:
             key = (history, held_records, is_alone)
             has_limit = self._turn.failed_attempts_max > 0
-            if self._last_loss is None or self._last_loss[0] != key:
-                verdict = after_loss(
+            if self._loss_result is None or self._loss_key != key:
+                self._loss_result = after_loss(
                     history, held_records=held_records, is_alone=is_alone, has_limit=has_limit
                 )
-                self._last_loss = key, verdict
-            history, has_failed = self._last_loss[1]
+                self._loss_key = key
+            history, has_failed = self._loss_result
         row = Waiting(lease.base_offset, bits, history, 0)
         if has_failed:
             self.fail(row, bits, reason)
@@ -128,6 +131,7 @@ class Requeuer:
             self._queue.count_removed(cause, row.base_offset, bits, now_ms, is_dead_letter=is_kept)
             return
         if retries_dead_letters(letters.records, self._machine_version):
+            # Old machine versions limit the dead letters here, and let further records wait.
             self.requeue(row, bits, now_ms + DEAD_LETTER_RETRY_MS, reason if has_failed else None)
             return
         self._queue.context.counts.dead_letters += bits.bit_count()
@@ -146,9 +150,10 @@ class Requeuer:
     def _with_failure(self, history: History, reason: str) -> History:
         kept_reason = reason if self._turn.keeps_attempts else None
         key = history, kept_reason
-        if self._last_failure is None or self._last_failure[0] != key:
-            self._last_failure = key, history.failed(self._now_ms, kept_reason)
-        return self._last_failure[1]
+        if self._failure_result is None or self._failure_key != key:
+            self._failure_result = history.failed(self._now_ms, kept_reason)
+            self._failure_key = key
+        return self._failure_result
 
 
 def after_loss(
@@ -190,8 +195,7 @@ class RetryRows:
             return False
         next_id = self._waiting.ids.next
         if self._row_ids is None:
-            rows = ((n, self._waiting.get(n)) for n in range(next_id - _NEWEST_IDS, next_id))
-            self._row_ids = {_merge_key(row): n for n, row in rows if row and _is_shared(row)}
+            self._row_ids = self._index_newest_rows(next_id)
         key = _merge_key(failed)
         row_id = self._row_ids.get(key, 0)
         if (row := self._waiting.get(row_id)) is not None:
@@ -205,6 +209,15 @@ class RetryRows:
         failed.history = replace(failed.history, attempts=())
         self._row_ids[key] = next_id  # The caller adds it under this id.
         return False
+
+    def _index_newest_rows(self, next_id: int) -> dict[tuple[int, ...], int]:
+        """Returns the ids of the newest rows that other records can join, by merge key."""
+        row_ids = {}
+        for row_id in range(next_id - _NEWEST_IDS, next_id):
+            row = self._waiting.get(row_id)
+            if row and _is_shared(row):
+                row_ids[_merge_key(row)] = row_id
+        return row_ids
 
 
 def _is_shared(row: Waiting) -> bool:

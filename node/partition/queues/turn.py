@@ -1,7 +1,14 @@
 """Describes what a leader changes in one queue in one turn, as part of a Deliver command.
 
 A *turn* is one pass of the leader's scheduler. It batches the settlements that have arrived with
-the new leases. queue.py describes the rows and the cursor to which the fields refer.
+the new leases. turn_applier.py applies it. The fields use these terms:
+
+- The *cursor* is the offset from which the queue has neither leased nor scheduled any record.
+- A *waiting row* has an id, and holds records below the cursor that await a delivery on equal
+  terms, such as a retry at the same time.
+- A *lease* has an id, and lends records to a *session*, which is a consumer known by a number.
+- A *run* is `count` consecutive records from the offset `first` on.
+- To *give up* records is to make them dead letters, which the queue numbers consecutively.
 """
 
 from __future__ import annotations
@@ -16,7 +23,8 @@ from node.partition.accounts.account import Cause
 # An older machine lets them expire a millisecond later.
 EXPIRE_NOW = 1
 LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
-DUE = "due"  # the `evicted_reason` of a holding queue, which passes its records on
+# The `evicted_reason` by which delayed messages leave the queue that holds them for a JMS topic.
+DUE = "due"
 CLIENT_EXPIRED = "Message Expired"  # the reason of a record that has expired in a JMS client
 # Protocol adapters reject records with these reasons if they need no dead letter from the queue.
 DISCARDED_EXPIRED = "%expired"
@@ -172,23 +180,30 @@ class QueueTurn:
     """Lists the changes to one queue, which are applied in the order of the fields.
 
     A turn may have thousands of entries, so many fields are *columns*: flat tuples with a fixed
-    group of numbers for each entry. A count of 0 means all that the lease still holds.
+    group of numbers for each entry. For example, `settled=(7, 100, 2, 9, 0, 0)` has two entries of
+    the layout (lease id, first, count). Entry number 0 settles the offsets 100 and 101 of lease 7.
+    Entry number 1 settles all that lease 9 still holds, as its count is 0. Flags are 0 or 1.
+
+    Stored layouts cannot change, so newer fields refer to the entries of older ones by number.
     """
 
-    queue: int
+    queue: int  # the queue's number in its partition
     failed_attempts_max: int = 0  # A record that fails this often is given up. 0 is no limit.
     opened: tuple[SessionOpening, ...] = ()
-    settled: tuple[int, ...] = ()  # Column: lease id, first, count.
-    # Column: lease id, first, count, whether it is a failure, wall time at which it is due.
+    # Acknowledged records. Column: (lease id, first, count).
+    settled: tuple[int, ...] = ()
+    # Records to deliver again. Column: (lease id, first, count, has failed, due wall time).
     returned: tuple[int, ...] = ()
     given_up: tuple[GiveUp, ...] = ()
-    extended: tuple[int, ...] = ()  # Column: lease id, lease_ms (0 lasts as long as the session).
-    closed: tuple[int, ...] = ()  # Column: session, whether it was lost.
-    expired: tuple[int, ...] = ()  # lease ids
-    dropped: tuple[int, ...] = ()  # ids of waiting rows whose records have expired
+    # New deadlines. Column: (lease id, lease_ms). With 0 ms, a lease lasts as long as its session.
+    extended: tuple[int, ...] = ()
+    # Sessions that end. Column: (session, is lost).
+    closed: tuple[int, ...] = ()
+    expired: tuple[int, ...] = ()  # ids of leases whose deadline has passed
+    dropped: tuple[int, ...] = ()  # ids of waiting rows whose time to live has passed
     sorted: tuple[Sorting, ...] = ()
     dead_lettered_below: int = 0  # All dead letters with lower numbers are stored in their topic.
-    # Column: session, lease_ms, source (a waiting row, or 0 for the cursor), first, count.
+    # New leases. Column: (session, lease_ms, waiting row id or 0 for the cursor, first, count).
     granted: tuple[int, ...] = ()
     ahead: GrantsAhead | None = None
     selected: tuple[Selection, ...] = ()
@@ -196,15 +211,16 @@ class QueueTurn:
     # From machine version 3 on:
     dropped_reason: str = ""  # `dropped` rows are given up for this reason, or settled without one.
     keeps_attempts: bool = False  # The time and the reason of each failure are kept.
-    reasons: tuple[tuple[int, str], ...] = ()  # of failures, by entry number in `returned`
+    reasons: tuple[tuple[int, str], ...] = ()  # (entry number in `returned`, why it has failed)
     retry_rows_max: int = 0  # From this many waiting rows on, unless 0, failed records share rows.
 
     # From machine version 5 on:
-    # Column that restricts entries of `extended` to some records: entry number, first, count.
+    # Restricts extensions to some records. Column: (entry number in `extended`, first, count).
     extended_ranges: tuple[int, ...] = ()
     # Sessions without a stream. If their leases expire, the consumer counts as lost.
     disconnected: tuple[int, ...] = ()
-    is_only_partition: bool = False  # A lost consumer cannot have held records elsewhere.
+    # The topic has no other partition, so a lost consumer held only the records known here.
+    is_only_partition: bool = False
 
     # From machine version 7 on:
     settles_waiting: bool = False  # `settled` may name a waiting row that was delivered before.
@@ -214,15 +230,16 @@ class QueueTurn:
 
     # From machine version 9 on:
     evicted: tuple[Eviction, ...] = ()
-    evicted_reason: str = ""  # They are given up for this reason, or settled without one.
-    # Column: session, the consumers that it stands for, whether they are exclusive.
+    evicted_reason: str = ""  # `evicted` is given up for this reason, or settled without one.
+    # The consumers behind each session. Column: (session, consumer count, is exclusive).
     presence: tuple[int, ...] = ()
-    had_consumer: bool = False  # The queue remembers this once it is set.
-    purged_below: int = 0  # An undelivered lease with a lower id is settled, not requeued.
+    had_consumer: bool = False  # The queue has had a consumer. It remembers this once it is set.
+    # Leases with lower ids precede a purge, so their `undelivered` records are not requeued.
+    purged_below: int = 0
 
     # From machine version 10 on:
-    # Column that marks entries of `extended` which take back one expired record: entry number, and
-    # the waiting row that has the record, or 0 if it became a dead letter.
+    # Late extensions, each of which leases one record again after its lease has expired. Column:
+    # (entry number in `extended`, id of the record's waiting row or 0 if it is a dead letter).
     reclaimed: tuple[int, ...] = ()
 
     # From machine version 16 on:
@@ -231,16 +248,18 @@ class QueueTurn:
     interrupted: tuple[int, ...] = ()
 
     # From machine version 17 on:
-    # Column for some leases from the cursor: the first offset, and the priority and the expiry that
-    # the records keep if they return.
+    # What records that are leased from the cursor keep if they return to the queue.
+    # Column: (`first` of their entry in `granted`, priority, expiry time).
     grant_terms: tuple[int, ...] = ()
     expiry_delays_ms: tuple[int, ...] = ()  # the first and the longest delay after a lease expires
 
     # From machine version 23 on:
-    # Column of the runs of dead letters below `dead_lettered_below` that no destination has stored:
-    # first number, end number.
+    # Dead letters below `dead_lettered_below` that no destination has stored.
+    # Column: (first number, end number).
     discarded_letters: tuple[int, ...] = ()
 
     # From machine version 25 on:
-    waiting_letters: tuple[int, ...] = ()  # such runs of the dead letters that stay in the queue
+    # Dead letters below `dead_lettered_below` that stay in the queue.
+    # Column: (first number, end number).
+    waiting_letters: tuple[int, ...] = ()
     letter_route: LetterRoute | None = None  # The queue remembers it for later leaders.

@@ -2,6 +2,8 @@
 
 Idle times are checked here, in the state machine, so only one of several claimers wins. An entry is
 idle enough if its stamp, the time of its last delivery, is at most `stamp_max`.
+
+A *step* is one such command. Each function writes its answer into `result`.
 """
 
 from __future__ import annotations
@@ -29,32 +31,44 @@ _NACKED = "the consumer released the entry with XNACK"
 
 
 def claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Applies XCLAIM. A pending entry whose record is gone is dropped instead."""
     if (consumer := context.touch_consumer(step, result)) is None:
         return
     group = context.group
     now_ms = context.now_ms
-    if step.HasField("id") and (last_id := id_of(step.id)) > (group.last_id or 0):
-        group.last_id = last_id
-        with removing(context.machine, context.queue, Cause.SEEK):
-            _skip_unread(context.queue, min(step.position, context.machine.stable_offset))
-    at_ms = now_ms  # the delivery time, which the options IDLE and TIME may set back
-    if step.HasField("idle_ms"):
-        at_ms = now_ms - step.idle_ms
-    if step.HasField("time_ms"):
-        at_ms = step.time_ms
-    if not 0 <= at_ms <= now_ms:
-        at_ms = now_ms
+    if step.HasField("id"):
+        _advance_last_id(context, step)
+    at_ms = _delivery_time_ms(step, now_ms)
     stamp_max = idle_stamp_max(now_ms, step.min_idle_ms)
     for index, entry_id in enumerate(ids_of(step.entries)):
-        entry = group.pending.get(entry_id) or _forced(context, step, index, deliveries=1)
+        entry = group.pending.get(entry_id) or _forced_entry(context, step, index, deliveries=1)
         if entry is None:
             continue
         if not context.is_stored(entry.offset):
             group.pending.remove_range(entry.offset, entry.offset + 1)
         elif entry.stamp <= stamp_max or not step.min_idle_ms:
-            _take(context, step, entry, consumer.number, at_ms, result)
-    if result.entries.ms:
+            _claim_entry(context, step, entry, consumer.number, at_ms, result)
+    if result.entries.ms:  # This column has an item for each claimed entry.
         context.activate(consumer)
+
+
+def _advance_last_id(context: StepContext, step: pb.GroupStep) -> None:
+    """Applies the option LASTID, which can only move the group forward."""
+    last_id = id_of(step.id)
+    if last_id > (context.group.last_id or 0):
+        context.group.last_id = last_id
+        with removing(context.machine, context.queue, Cause.SEEK):
+            _skip_unread(context.queue, min(step.position, context.machine.stable_offset))
+
+
+def _delivery_time_ms(step: pb.GroupStep, now_ms: int) -> int:
+    """Returns the delivery time of claimed entries, which the options IDLE and TIME set back."""
+    at_ms = now_ms
+    if step.HasField("idle_ms"):
+        at_ms = now_ms - step.idle_ms
+    if step.HasField("time_ms"):
+        at_ms = step.time_ms
+    return at_ms if 0 <= at_ms <= now_ms else now_ms
 
 
 def _skip_unread(queue: Queue, position: int) -> None:
@@ -72,6 +86,7 @@ def _skip_unread(queue: Queue, position: int) -> None:
 
 
 def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
+    """Applies XAUTOCLAIM, which also drops and reports the entries whose records are gone."""
     if (consumer := context.touch_consumer(step, result)) is None:
         return
     pending = context.group.pending
@@ -80,7 +95,8 @@ def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) 
     entries = pending.scan(id_of(step.id))
     chosen = list[Pending]()
     for entry in islice(entries, step.count * _EXAMINED_PER_CLAIM):
-        if entry.stamp <= stamp_max or not step.min_idle_ms or not context.is_stored(entry.offset):
+        is_idle = entry.stamp <= stamp_max or not step.min_idle_ms
+        if is_idle or not context.is_stored(entry.offset):
             chosen.append(entry)
             if len(chosen) == step.count:
                 break
@@ -88,7 +104,7 @@ def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) 
         result.next.CopyFrom(id_message(following.id))
     for entry in chosen:
         if context.is_stored(entry.offset):
-            _take(context, step, entry, consumer.number, now_ms, result)
+            _claim_entry(context, step, entry, consumer.number, now_ms, result)
         else:
             pending.remove_range(entry.offset, entry.offset + 1)
             add_entry(result.deleted, entry.id, entry.offset)
@@ -96,7 +112,7 @@ def auto_claim(context: StepContext, step: pb.GroupStep, result: pb.StepResult) 
         context.activate(consumer)
 
 
-def _take(
+def _claim_entry(
     context: StepContext,
     step: pb.GroupStep,
     entry: Pending,
@@ -119,7 +135,7 @@ def _take(
     add_entry(result.entries, entry.id, entry.offset)
 
 
-def _forced(
+def _forced_entry(
     context: StepContext, step: pb.GroupStep, index: int, deliveries: int
 ) -> Pending | None:
     """Returns the entry that FORCE creates. Its record stays wherever the queue has it."""
@@ -141,7 +157,7 @@ def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
     group = context.group
     is_fatal = step.mode == pb.GroupStep.MODE_FATAL
     for index, entry_id in enumerate(ids_of(step.entries)):
-        entry = group.pending.get(entry_id) or _forced(context, step, index, deliveries=0)
+        entry = group.pending.get(entry_id) or _forced_entry(context, step, index, deliveries=0)
         if entry is None:
             continue
         result.count += 1
@@ -159,16 +175,17 @@ def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
 
 
 def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    """Returns the listed entries, or up to `count` of a consumer's, to the queue."""
+    """Returns the listed entries, or up to `count` of a consumer's, to the queue. With `force`, the
+    consumer is deleted once it has no entries left."""
     group = context.group
     queue = context.queue
     consumer = None if step.HasField("entries") else group.consumers.get(step.consumer)
     if consumer is None:
-        released = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))
+        entry_ids = sorted(set(ids_of(step.entries)))
+        released = [entry for entry in map(group.pending.get, entry_ids) if entry is not None]
     else:
         released = list(islice(group.pending.scan(consumer=consumer.number), step.count))
-    # Nearby entries with the same delivery count share one waiting row.
-    for _, similar in groupby(released, lambda one: (one.offset // CHUNK_OFFSETS, one.deliveries)):
+    for _, similar in groupby(released, _waiting_row_key):
         if not queue.has_room_for_rows:
             result.limit = "rows_per_queue"
             return
@@ -177,9 +194,16 @@ def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
             group.pending.let_go(entry.offset, entry.offset + 1)
             group.pending.remove_range(entry.offset, entry.offset + 1)
         base = entries[0].offset
-        if bits := sum(1 << (entry.offset - base) for entry in entries if entry.holds):
+        # An entry does not hold its record if that is gone, or is in a row of the queue already.
+        bits = sum(1 << (entry.offset - base) for entry in entries if entry.holds)
+        if bits:
             queue.waiting.add(Waiting(base, bits, history_of(entries[0]), 0))
         queue.context.counts.released_records += len(entries)
         result.count += len(entries)
     if consumer and step.force and not any(group.pending.scan(consumer=consumer.number)):
         group.consumers.remove(consumer)
+
+
+def _waiting_row_key(entry: Pending) -> tuple[int, int]:
+    """Lets nearby entries with the same delivery count share one waiting row."""
+    return entry.offset // CHUNK_OFFSETS, entry.deliveries

@@ -31,6 +31,8 @@ PENDING_MAX = 5_000_000
 
 _TICK_MASK = (1 << TICK_BITS) - 1
 _TIME_MS_MAX = (1 << (63 - TICK_BITS)) - 1
+_LOWEST_STAMP = -(1 << 62)
+_BEYOND_ALL_OFFSETS = 1 << 62
 
 CALLERS_MAX = 1_000
 # In log time. A node gives up a step after seconds, so this only has to outlast a stalled message.
@@ -64,7 +66,7 @@ class StreamGroup:
         """Returns the stamp of an entry that loses its consumer now. It is negative, so the entry
         counts as idle for longer than any delivered one."""
         self._ticks += 1
-        return self._ticks - (1 << 62)
+        return _LOWEST_STAMP + self._ticks
 
     def overtaken(self, first: int, end: int) -> None:
         """Notes that the queue's leader has taken these offsets from the group. Any that were
@@ -75,7 +77,7 @@ class StreamGroup:
 
     def reset(self) -> None:
         """Forgets the position and the pending entries, because an operator moves the queue."""
-        self.overtaken(0, 1 << 62)
+        self.overtaken(0, _BEYOND_ALL_OFFSETS)
         self.last_id = None
 
     def correct_time(self, now_ms: int) -> None:
@@ -126,20 +128,25 @@ class StreamGroup:
         self.consumers.next_number = head.next_consumer
         self._ticks = head.ticks
         self.recent.restore(head.callers)
+        # The acknowledgements of open transactions are stored as two parallel columns.
         staged = zip(head.staged_transactions, head.staged_offsets, strict=True)
-        for transaction, own in groupby(staged, itemgetter(0)):
-            for key, bits in by_chunk((offset, 1) for _, offset in own):
-                self.pending.stage(transaction, key, bits)
+        for transaction, pairs in groupby(staged, itemgetter(0)):
+            for chunk_key, bits in by_chunk((offset, 1) for _, offset in pairs):
+                self.pending.stage(transaction, chunk_key, bits)
 
 
 def idle_stamp_max(now_ms: int, min_idle_ms: int) -> int:
     """Returns the highest stamp of entries that have been idle this long, or have no consumer."""
-    return max(-1, (min(now_ms, _TIME_MS_MAX) - min_idle_ms) << TICK_BITS | _TICK_MASK)
+    delivered_by_ms = min(now_ms, _TIME_MS_MAX) - min_idle_ms
+    last_stamp = (delivered_by_ms << TICK_BITS) | _TICK_MASK
+    return max(-1, last_stamp)  # Entries without a consumer have negative stamps.
 
 
 @dataclass(slots=True)
 class _Caller:
-    floor: int = 0
+    """A node that sends steps."""
+
+    floor: int = 0  # the lowest sequence number whose answer it still awaits
     heard_at_ms: int = 0
     results: dict[int, bytes] = field(default_factory=dict)  # by sequence
 
@@ -165,6 +172,7 @@ class RecentSteps:
         return None if stored is None else pb.StepResult.FromString(stored)
 
     def add(self, step: pb.GroupStep, result: pb.StepResult, log_time_ms: int) -> None:
+        """Remembers a step's result, and forgets the callers that are too old or too many."""
         callers = self._callers
         caller = callers.pop(step.caller, _Caller())
         callers[step.caller] = caller  # It moves to the end.

@@ -3,6 +3,9 @@
 The machine does not know the ids of unread entries, so the command brings a window that lists them:
 first waiting entries, which the queue's cursor has passed, and then fresh ones. A read that the
 window cannot serve is postponed, and the leader plans it again.
+
+An entry's id is `ms`-`seq`, or `ms << 64 | seq` as one number. Lists of entries are three parallel
+columns: `offsets`, `ms` and `seq`. A *stamp* is the time of a pending entry's last delivery.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from node.v1 import pending_pb2 as pb
 from node.v1.entries_pb2 import EntryResult
 
 _SPAN_OFFSETS_MAX = 16_384  # of one move of the cursor, which bounds the size of its bitmap
+_NO_OWNER = 0  # in place of a consumer's number: with NOACK, entries are settled at once
 
 
 class NewEntries:
@@ -36,9 +40,9 @@ class NewEntries:
         self._stream = StreamCounts.of(change.stream)
         if window.HasField("ahead") and context.machine.machine_version >= features.GRANT_TERMS:
             self._add_entries_ahead(window.ahead)
-        self._offsets = window.fresh.offsets[:]
-        self._ms = window.fresh.ms[:]
-        self._seq = window.fresh.seq[:]
+        self._fresh_offsets = window.fresh.offsets[:]
+        self._fresh_ms = window.fresh.ms[:]
+        self._fresh_seq = window.fresh.seq[:]
         self._waiting_done = 0  # how many of the window's waiting entries are used up
         self._is_partly_taken = False  # An earlier read has taken from the window.
 
@@ -67,10 +71,12 @@ class NewEntries:
         queue = context.queue
         group = context.group
         wanted = step.count
-        fresh = len(self._offsets) - bisect_left(self._offsets, queue.cursor)
+        fresh = len(self._fresh_offsets) - bisect_left(self._fresh_offsets, queue.cursor)
         available = fresh + len(window.rows) - self._waiting_done
+        # The first read accepts any entries. A later one must not get only what the others left.
         is_short = available < wanted if self._is_partly_taken else not available
-        if window.seeks != queue.seeks or (is_short and not window.is_complete):
+        is_outdated = window.seeks != queue.seeks
+        if is_outdated or (is_short and not window.is_complete):
             result.is_postponed = True
             return
         if (consumer := context.touch_consumer(step, result)) is None:
@@ -83,7 +89,7 @@ class NewEntries:
             if not wanted and available:
                 result.limit = "pending_entries_per_group"
                 return
-        owner = 0 if step.no_ack else consumer.number
+        owner = _NO_OWNER if step.no_ack else consumer.number
         self._take_waiting(wanted - claimed, owner, result.entries)
         self._take_fresh(wanted - len(result.entries.ms), owner, result.entries)
         if delivered := len(result.entries.ms) - claimed:
@@ -94,30 +100,30 @@ class NewEntries:
             context.activate(consumer)
 
     def _take_waiting(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
-        """Takes entries out of the queue's waiting rows. See `_take_fresh` for `owner`."""
+        """Moves up to `wanted` entries from the queue's waiting rows to `owner` and `taken`."""
         context = self._context
-        rows = self._window.rows
+        row_ids = self._window.rows
         entries = self._window.waiting
         queue = context.queue
         group = context.group
         counts_waiting = context.machine.machine_version >= features.CLASSIFIED_GROUPS
         is_counted = counts_waiting and not group.is_shared
-        while wanted and self._waiting_done < len(rows):
+        while wanted and self._waiting_done < len(row_ids):
             index = self._waiting_done
             self._waiting_done += 1
-            row = queue.waiting.get(rows[index])
+            row = queue.waiting.get(row_ids[index])
             offset = entries.offsets[index]
             if row is None:
                 continue
             bit = within(row, offset, 1)
             if not bit:
                 continue
-            queue.waiting.remove(rows[index], row, bit)
+            queue.waiting.remove(row_ids[index], row, bit)
             queue.withdrawals += 1  # The leader's index of the rows follows this count.
             stamp = group.stamp(context.now_ms)
             deliveries = row.history.delivery_count + 1
             entry = Pending(
-                offset, entries.ms[index], entries.seq[index], owner, stamp, deliveries, 1
+                offset, entries.ms[index], entries.seq[index], owner, stamp, deliveries, holds=1
             )
             if owner:
                 group.pending.put(entry)
@@ -132,25 +138,25 @@ class NewEntries:
             wanted -= 1
 
     def _take_fresh(self, wanted: int, owner: int, taken: pb.EntryColumns) -> None:
-        """Moves the cursor over new entries. They become pending for `owner`, or are settled at
-        once if that is 0, as with NOACK."""
+        """Moves the cursor over up to `wanted` new entries, which go to `owner` and `taken`."""
         context = self._context
-        fresh = self._offsets
+        fresh = self._fresh_offsets
         queue = context.queue
         group = context.group
         queue.skip_unwanted(self._window.first_offset)
         while wanted:
             base = queue.cursor
+            # `first` and `end` are indexes into the columns. Bit i stands for offset `base` + i.
             first = bisect_left(fresh, base)
             if first >= len(fresh):
                 break
             end = min(first + wanted, bisect_left(fresh, base + _SPAN_OFFSETS_MAX, first))
-            if end == first:
+            if end == first:  # The next entry is more than one move away.
                 queue.skip_unwanted(fresh[first])
                 continue
             offsets = fresh[first:end]
-            ms = self._ms[first:end]
-            seq = self._seq[first:end]
+            ms = self._fresh_ms[first:end]
+            seq = self._fresh_seq[first:end]
             span = offsets[-1] + 1 - base
             bits = queue.advance(span, is_for_group=True)
             if len(offsets) == span and bits == run_bits(0, span):
@@ -175,7 +181,7 @@ class NewEntries:
     def _count_read(self, ms: list[int], seq: list[int]) -> None:
         group = self._context.group
         last_id = group.last_id or 0
-        ids = (n << 64 | m for n, m in zip(ms, seq, strict=True))
+        ids = (id_ms << 64 | id_seq for id_ms, id_seq in zip(ms, seq, strict=True))
         group.entries_read = self._stream.read_after(group.entries_read, last_id, ids, len(ms))
         group.last_id = max(last_id, ms[-1] << 64 | seq[-1])
 
@@ -209,7 +215,11 @@ def _claim_idle(
 
 
 def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pending]:
-    """Returns up to `count` claimable entries with the lowest stamps, and changes nothing."""
+    """Returns up to `count` claimable entries with the lowest stamps, and changes nothing.
+
+    Pending entries are stored in chunks, by offset. A heap merges the chunks by stamp, and a chunk
+    is sorted only when its lower bound reaches the top.
+    """
     group = context.group
     machine = context.machine
 
@@ -235,6 +245,9 @@ def idle_entries(context: StepContext, stamp_max: int, count: int) -> list[Pendi
         _, offset, is_entry, chunk, rest = heappop(heap)
         if is_entry:
             oldest.append(chunk.entry(offset))
-        if (following := next(rest, None)) is not None and following[0] <= stamp_max:
-            heappush(heap, (*following, chunk, rest))
+        following = next(rest, None)
+        if following is not None:
+            stamp, offset, is_entry = following
+            if stamp <= stamp_max:
+                heappush(heap, (stamp, offset, is_entry, chunk, rest))
     return oldest

@@ -24,7 +24,7 @@ _PRODUCER_PREFIX = b"idempotence/producer/"
 _HEAD = struct.Struct("<IIQQQ")  # duration_s, size_max, added, repeated, time of the last sweep
 _ROW = struct.Struct("<16s16sQq")  # message digest, entry id, log time, offset
 _TIME_AND_OFFSET = struct.Struct("<32xQq")  # of a row
-_DEFAULTS = (100, 100, 0, 0, 0)  # of the head
+_DEFAULTS = (100, 100, 0, 0, 0)  # the values of _HEAD for a new stream, which are not stored
 
 
 class Remembered(NamedTuple):
@@ -36,16 +36,21 @@ class Remembered(NamedTuple):
 
 
 class IdempotenceWindow:
-    """Holds up to `size_max` messages of each producer, for `duration_s` of log time."""
+    """Holds up to `size_max` messages of each producer, for `duration_s` of log time.
+
+    `added` and `repeated` count the new and the repeated messages. Expired messages are ignored at
+    once, but stay until newer ones displace them or a *sweep* removes their producer.
+    """
 
     def __init__(self) -> None:
         self.duration_s, self.size_max, self.added, self.repeated, self._swept_ms = _DEFAULTS
-        # Rows are kept in their stored form, which the garbage collector does not visit.
-        self._producers: dict[bytes, dict[bytes, bytes]] = {}  # oldest message first
-        self._last_ms: dict[bytes, int] = {}  # of each producer's newest message
-        self._count = 0
-        self._changed: dict[bytes, None] = {}
-        self._stored_head: tuple[int, ...] = _DEFAULTS
+        # Rows by producer and message, oldest message first. They are kept packed as _ROW, because
+        # the garbage collector does not visit bytes.
+        self._producers: dict[bytes, dict[bytes, bytes]] = {}
+        self._last_ms: dict[bytes, int] = {}  # the log time of each producer's newest message
+        self._message_count = 0
+        self._changed_producers: dict[bytes, None] = {}  # since the last checkpoint
+        self._stored_head: tuple[int, ...] = _DEFAULTS  # as of the last checkpoint
 
     def find(self, digests: bytes, now_ms: int) -> Remembered | None:
         producer = digests[:DIGEST_BYTES]
@@ -64,21 +69,23 @@ class IdempotenceWindow:
         return sum(ms > cutoff_ms for ms in self._last_ms.values()), messages
 
     def remember(self, digests: bytes, entry: Remembered) -> None:
-        if self._count >= MESSAGES_MAX or self._swept_ms < self._cutoff_ms(entry.log_time_ms):
+        if self._message_count >= MESSAGES_MAX or self._swept_ms < self._cutoff_ms(
+            entry.log_time_ms
+        ):
             self._sweep(entry.log_time_ms)
         producer = digests[:DIGEST_BYTES]
         message = digests[DIGEST_BYTES:]
         messages = self._producers.setdefault(producer, {})
-        self._count -= len(messages)
-        messages.pop(message, None)
+        self._message_count -= len(messages)
+        messages.pop(message, None)  # A message that is added again becomes the newest.
         messages[message] = _ROW.pack(
             message, pack_id(entry.entry_id), entry.log_time_ms, entry.offset
         )
         self._last_ms[producer] = entry.log_time_ms
         if len(messages) > self.size_max:
             del messages[next(iter(messages))]
-        self._count += len(messages)
-        self._changed[producer] = None
+        self._message_count += len(messages)
+        self._changed_producers[producer] = None
         self.added += 1
 
     def forget_aborted(self, first_offset: int, is_aborted: Callable[[int], object]) -> None:
@@ -91,11 +98,12 @@ class IdempotenceWindow:
                     aborted.append((producer, message))
         for producer, message in aborted:
             del self._producers[producer][message]
-        self._count -= len(aborted)
-        for producer in dict(aborted):
-            self._changed[producer] = None
+        self._message_count -= len(aborted)
+        for producer in dict.fromkeys(producer for producer, _ in aborted):
+            self._changed_producers[producer] = None
             if rows := self._producers[producer].values():
-                self._last_ms[producer] = _TIME_AND_OFFSET.unpack(next(reversed(rows)))[0]
+                newest_ms, _ = _TIME_AND_OFFSET.unpack(next(reversed(rows)))
+                self._last_ms[producer] = newest_ms
             else:
                 del self._producers[producer], self._last_ms[producer]
 
@@ -104,10 +112,10 @@ class IdempotenceWindow:
         settings = duration_s or self.duration_s, size_max or self.size_max
         if settings != (self.duration_s, self.size_max):
             self.duration_s, self.size_max = settings
-            self._changed.update(dict.fromkeys(self._producers))
+            self._changed_producers.update(dict.fromkeys(self._producers))
             self._producers = {}
             self._last_ms = {}
-            self._count = 0
+            self._message_count = 0
 
     def _cutoff_ms(self, now_ms: int) -> int:
         return now_ms - 1000 * self.duration_s
@@ -117,27 +125,35 @@ class IdempotenceWindow:
         self._swept_ms = now_ms
         cutoff_ms = self._cutoff_ms(now_ms)
         self._forget([producer for producer, ms in self._last_ms.items() if ms <= cutoff_ms])
-        kept = MESSAGES_MAX * 9 // 10
-        excess = self._count - kept
+        target_count = MESSAGES_MAX * 9 // 10
+        excess = self._message_count - target_count
         if excess > 0:
-            newest_ms = sorted(self._last_ms.values())[:excess][-1]  # Each has at least one row.
-            oldest = sorted(one for one, ms in self._last_ms.items() if ms <= newest_ms)
-            oldest.sort(key=self._last_ms.__getitem__)  # Sorting tuples is several times slower.
-            self._forget(producer for producer in oldest if self._count > kept)
+            oldest = self._silent_longest(excess)  # That is enough, since each has a message.
+            # The generator is lazy, so it sees the count fall.
+            self._forget(producer for producer in oldest if self._message_count > target_count)
+
+    def _silent_longest(self, count: int) -> list[bytes]:
+        """Returns the `count` oldest producers and any that tie with them, by time and digest."""
+        oldest_times = sorted(self._last_ms.values())[:count]
+        newest_ms = oldest_times[-1]
+        oldest = sorted(producer for producer, ms in self._last_ms.items() if ms <= newest_ms)
+        oldest.sort(key=self._last_ms.__getitem__)  # Sorting tuples is several times slower.
+        return oldest
 
     def _forget(self, producers: Iterable[bytes]) -> None:
         for producer in producers:
-            self._count -= len(self._producers.pop(producer))
+            self._message_count -= len(self._producers.pop(producer))
             del self._last_ms[producer]
-            self._changed[producer] = None
+            self._changed_producers[producer] = None
 
     def mark_all_changed(self) -> None:
-        self._changed.update(dict.fromkeys(self._producers))
+        self._changed_producers.update(dict.fromkeys(self._producers))
         self._stored_head = _DEFAULTS
 
     def freeze(self) -> list[FrozenSegment]:
+        """Returns each changed segment with a function that encodes it, or None to delete it."""
         frozen: list[FrozenSegment] = []
-        changed, self._changed = self._changed, {}
+        changed, self._changed_producers = self._changed_producers, {}
         for producer in changed:
             messages = self._producers.get(producer)
             # Joining the rows now costs less than copying them for later.
@@ -162,4 +178,4 @@ class IdempotenceWindow:
             message, _, log_time_ms, _ = row
             messages[message] = _ROW.pack(*row)
             self._last_ms[producer] = log_time_ms
-        self._count += len(messages)
+        self._message_count += len(messages)

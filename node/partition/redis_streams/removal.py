@@ -2,6 +2,13 @@
 
 A removed prefix becomes a trim, and any other entry joins the set of compacted offsets, which all
 readers and queues already skip. A record that is about to be moved as a dead letter stays.
+
+A RefPolicy decides about entries that a consumer group has not acknowledged: KEEP leaves them in
+its pending list, DROP removes them there too, and ACKED does not remove them at all. ACKED also
+spares the offsets from `needed_from` on, which other kinds of subscription have yet to read.
+
+A *trim point* is the offset below which a trim removes. Approximate trims and LIMIT work in whole
+*blocks* of BLOCK_OFFSETS offsets.
 """
 
 from __future__ import annotations
@@ -20,10 +27,10 @@ from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy, unpack_id
 from node.v1.entries_pb2 import EntryChange, EntryTrim
 
-Range = tuple[int, int]
+Range = tuple[int, int]  # the first and the end offset
 
 SPARED_CHUNKS_MAX = 4  # A trim with ACKED ends after so many chunks that have pending entries.
-_STEP_OFFSETS = 1 << 16
+_STEP_OFFSETS = 1 << 16  # bounds the size of one bitmap
 
 
 def delete_entries(
@@ -36,14 +43,14 @@ def delete_entries(
     outcomes = []
     queues = machine.queues
     table = machine.entries
-    held = set(_held_offsets(machine))
+    in_transit = set(_offsets_in_transit(machine))
     deleted = dict[int, None]()
     for offset, entry_id in entries:
         is_stored = 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
         if policy is RefPolicy.DROP:
             references.drop_id(queues, entry_id, machine.wall_time_ms)
         stored_at = offset if is_stored else None
-        if offset in held or (
+        if offset in in_transit or (
             policy is RefPolicy.ACKED
             and references.is_referenced(queues, stored_at, entry_id, needed_from)
         ):
@@ -64,7 +71,11 @@ def offset_keeping(machine: Partition, count: int, end: int) -> int:
     if not (machine.holes or machine.compacted):
         return max(first, end - count)
     offsets = range(first, max(first, end - count))
-    return first + bisect_left(offsets, True, key=lambda n: machine.count_records(n, end) <= count)
+
+    def keeps_few_enough(offset: int) -> bool:
+        return machine.count_records(offset, end) <= count
+
+    return first + bisect_left(offsets, True, key=keeps_few_enough)
 
 
 def block_start(machine: Partition, offset: int, end: int) -> int:
@@ -73,13 +84,17 @@ def block_start(machine: Partition, offset: int, end: int) -> int:
     return offset if machine.live_offset(offset) >= min(end, start + BLOCK_OFFSETS) else start
 
 
-def limited(machine: Partition, first: int, offset: int, limit: int) -> int:
+def within_limit(machine: Partition, first: int, offset: int, limit: int) -> int:
     """Lowers a trim point by whole blocks, until at most `limit` records from `first` on go."""
     if not limit or machine.count_records(first, offset) <= limit:
         return offset
     starts = range(first - first % BLOCK_OFFSETS, offset, BLOCK_OFFSETS)
-    beyond = bisect_left(starts, True, key=lambda n: machine.count_records(first, n) > limit)
-    return starts[beyond - 1]
+
+    def exceeds_limit(start: int) -> bool:
+        return machine.count_records(first, start) > limit
+
+    first_exceeding = bisect_left(starts, True, key=exceeds_limit)
+    return starts[first_exceeding - 1]
 
 
 def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Range]:
@@ -113,9 +128,11 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
     effects: tuple[Effect, ...] = ()
     if prefix_end > machine.live_offset(0):
         _, effects = trimming.trim(machine, Trim(UNSTAMPED, prefix_end, is_purge=True), cause)
-    if not (deleted := list(removable_runs(machine, ranges))):
+    deleted = list(removable_runs(machine, ranges))  # These lie beyond the trimmed prefix.
+    if not deleted:
         return effects
-    deletion = Deletion(machine, deleted[-1][1], machine.queues)
+    _, deleted_end = deleted[-1]
+    deletion = Deletion(machine, deleted_end, machine.queues)
     # The index has the exact sizes, but the machine cannot read it.
     record_bytes = machine.stored_bytes_ever // machine.next_offset
     for first, end in deleted:
@@ -128,23 +145,25 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
 
 def removable_runs(machine: Partition, ranges: Sequence[Range]) -> Iterator[Range]:
     """Yields the runs of stored records in the ranges, except dead letters that are in transit."""
-    held = _held_offsets(machine)
+    in_transit = _offsets_in_transit(machine)
     for first, end in ranges:
         while (first := machine.live_offset(first)) < end:
             stop = min(end, first + _STEP_OFFSETS)
             bits = machine.stored_bits(first, stop - first)
-            for offset in held[bisect_left(held, first) : bisect_left(held, stop)]:
+            for offset in in_transit[
+                bisect_left(in_transit, first) : bisect_left(in_transit, stop)
+            ]:
                 bits &= ~(1 << (offset - first))
             yield from ((start, last + 1) for start, last in runs(first, bits))
             first = stop
 
 
-def _held_offsets(machine: Partition) -> list[int]:
+def _offsets_in_transit(machine: Partition) -> list[int]:
     """Returns the sorted offsets of the records that are being moved as dead letters."""
-    held = machine.queues.dead_letter_offsets(machine.machine_version)
+    in_transit = machine.queues.dead_letter_offsets(machine.machine_version)
     if letters := machine.redrives.departing:
-        return sorted((*held, *offsets_of(letters.base_offset, letters.bits)))
-    return held
+        return sorted((*in_transit, *offsets_of(letters.base_offset, letters.bits)))
+    return in_transit
 
 
 class Trimmer:
@@ -161,7 +180,7 @@ class Trimmer:
         self._old_last_id = old_last_id
         self._new_ids = new_ids
         self._base_offset = machine.next_offset - len(new_ids)
-        self._first = machine.first_offset  # All records below it are due for removal.
+        self._trim_point = machine.first_offset  # All records below it are due for removal.
         self._effects: list[Effect] = []
         self._cause = Cause.LENGTH_LIMIT  # Merged trims count under that of the last.
 
@@ -179,20 +198,24 @@ class Trimmer:
         if policy == RefPolicy.ACKED:
             self._flush()
             count = machine.count_records(0, offset)
-            bound = min(limited(machine, self._first, end, trim.limit), self._needed_from)
-            ranges = acknowledged_ranges(
-                machine, bound if is_by_length else min(bound, offset), count
+            search_end = min(
+                within_limit(machine, self._trim_point, end, trim.limit), self._needed_from
             )
+            if not is_by_length:  # Only MAXLEN removes newer entries in place of the spared ones.
+                search_end = min(search_end, offset)
+            ranges = acknowledged_ranges(machine, search_end, count)
             self._effects += remove_ranges(machine, ranges, self._cause)
         elif policy == RefPolicy.DROP:  # Redis does not round these, but it limits them by blocks.
             self._flush()
-            offset = min(offset, limited(machine, self._first, end, trim.limit))
+            offset = min(offset, within_limit(machine, self._trim_point, end, trim.limit))
             self._drop_references(offset)
-            self._first = max(self._first, offset)
+            self._trim_point = max(self._trim_point, offset)
         else:
             if trim.is_approximate:
                 offset = block_start(machine, offset, end)
-            self._first = max(self._first, limited(machine, self._first, offset, trim.limit))
+            self._trim_point = max(
+                self._trim_point, within_limit(machine, self._trim_point, offset, trim.limit)
+            )
 
     def finish(self) -> tuple[Effect, ...]:
         self._flush()
@@ -208,9 +231,10 @@ class Trimmer:
     def _drop_references(self, end: int) -> None:
         """Removes the trimmed entries from the pending lists. Those that were deleted earlier stay
         pending, as they do in Redis."""
-        runs = list(removable_runs(self._machine, [(self._first, end)]))
+        runs = list(removable_runs(self._machine, [(self._trim_point, end)]))
         references.drop_references(self._machine, runs, self._cause)
 
     def _flush(self) -> None:
-        if self._first > self._machine.first_offset:
-            self._effects += remove_ranges(self._machine, [(0, self._first)], self._cause)
+        """Removes the prefix that the merged trims have selected."""
+        if self._trim_point > self._machine.first_offset:
+            self._effects += remove_ranges(self._machine, [(0, self._trim_point)], self._cause)

@@ -1,6 +1,7 @@
 """Holds the state that lets a partition serve as a Redis stream, whose *entries* are its records.
 
 None of it grows with their number. A *writer* is an id under which a node sends numbered changes.
+The entry id `ms`-`seq` is held as the number `ms << 64 | seq`.
 """
 
 from __future__ import annotations
@@ -21,16 +22,17 @@ _HEAD_NAME = b"entries/head"
 _TIMES_NAME = b"entries/times"
 _WRITER_PREFIX = b"entries/writer/"
 _UNDECIDED_NAME = b"entries/undecided"
+# last_id, max_deleted_id, added_shift, added_end, and the partition's end at the upgrade
 _HEAD = struct.Struct("<16s16sqQQ")
-_UNDECIDED = struct.Struct("<QQ16s")
-_WRITER_HEAD = struct.Struct("<QQ")
+_UNDECIDED = struct.Struct("<QQ16s")  # a transaction's producer id, number and highest entry id
+_WRITER_HEAD = struct.Struct("<QQ")  # of a LatestChange, whose result follows
 _EMPTY_HEAD = VERSION_BYTE + bytes(_HEAD.size)
 
 
 class LatestChange(NamedTuple):
-    number: int
-    entry_index: int
-    result: bytes
+    number: int  # given by the writer
+    entry_index: int  # in the Raft log
+    result: bytes  # a serialized EntryResult
 
 
 class EntryTable:
@@ -54,23 +56,25 @@ class EntryTable:
         self.expiry = Expiry()
         self._decided_id = 0  # It is valid only while `undecided` has rows.
         self._is_undecided_changed = False
-        # The ids of the records from before the upgrade keep the corrections of that moment.
-        self._earlier_end = 0
-        self._earlier_times = TimeCorrections()
+        # Records from before the upgrade derive their ids from their append times. Ids must not
+        # change, so they use the clock corrections as of the upgrade.
+        self._end_at_upgrade = 0
+        self._corrections_at_upgrade = TimeCorrections()
         self._changed_writers: dict[int, None] = {}
         self._stored_head = _EMPTY_HEAD
 
     def activate(self, next_offset: int, wall_time_ms: int, corrections: TimeCorrections) -> None:
+        """Applies the upgrade to machine version 13. New ids follow those of existing records."""
         self.is_active = True
         if next_offset:
             self.last_id = (wall_time_ms << 64) | (next_offset - 1)
-            self._earlier_end = next_offset
-            self._earlier_times = corrections.copy()
+            self._end_at_upgrade = next_offset
+            self._corrections_at_upgrade = corrections.copy()
 
     def implied_id(self, offset: int, stored_time_ms: int) -> int:
         """Returns the id of a record whose index row names none."""
-        if offset < self._earlier_end:
-            stored_time_ms = self._earlier_times.append_time_ms(offset, stored_time_ms)
+        if offset < self._end_at_upgrade:
+            stored_time_ms = self._corrections_at_upgrade.append_time_ms(offset, stored_time_ms)
         return stored_time_ms << 64 | offset
 
     def take_next(self, count: int) -> bytes:
@@ -105,6 +109,7 @@ class EntryTable:
             self.last_id = max([self._decided_id, *self.undecided.values()])
 
     def note_change(self, writer: int, change: LatestChange) -> None:
+        """Remembers a writer's change. Beyond WRITERS_MAX, the least recent writer is forgotten."""
         self.writers[writer] = change
         self._changed_writers[writer] = None
         if len(self.writers) > WRITERS_MAX:
@@ -115,16 +120,19 @@ class EntryTable:
     def mark_all_changed(self) -> None:
         self._stored_head = _EMPTY_HEAD
         self._is_undecided_changed |= bool(self.undecided)
-        self._earlier_times.mark_all_changed()
+        self._corrections_at_upgrade.mark_all_changed()
         self.expiry.mark_all_changed()
         self._changed_writers.update(dict.fromkeys(self.writers))
 
     def freeze(self) -> list[FrozenSegment]:
+        """Returns each changed segment with a function that encodes it, or None to delete it."""
         frozen: list[FrozenSegment] = [
-            (_TIMES_NAME, one) for _, one in self._earlier_times.freeze()
+            (_TIMES_NAME, encode_times) for _, encode_times in self._corrections_at_upgrade.freeze()
         ]
         ids = pack_id(self.last_id), pack_id(self.max_deleted_id)
-        head = VERSION_BYTE + _HEAD.pack(*ids, self.added_shift, self.added_end, self._earlier_end)
+        head = VERSION_BYTE + _HEAD.pack(
+            *ids, self.added_shift, self.added_end, self._end_at_upgrade
+        )
         if head != self._stored_head:
             self._stored_head = head
             frozen.append((_HEAD_NAME, None if head == _EMPTY_HEAD else lambda: head))
@@ -142,14 +150,14 @@ class EntryTable:
     def restore(self, name: bytes, data: bytes) -> None:
         reader = SegmentReader(name, data)
         if name == _TIMES_NAME:
-            self._earlier_times.restore(name, data)
+            self._corrections_at_upgrade.restore(name, data)
         elif name == EXPIRY_NAME:
             self.expiry.restore(reader)
         elif name == _HEAD_NAME:
             last, deleted, *numbers = reader.numbers(_HEAD)
             self.last_id = unpack_id(last)
             self.max_deleted_id = unpack_id(deleted)
-            self.added_shift, self.added_end, self._earlier_end = numbers
+            self.added_shift, self.added_end, self._end_at_upgrade = numbers
             self._stored_head = data
         elif name == _UNDECIDED_NAME:
             self._decided_id = unpack_id(reader.take(ID_BYTES))
@@ -160,11 +168,12 @@ class EntryTable:
         else:
             number, index = reader.numbers(_WRITER_HEAD)
             writer = int(name.removeprefix(_WRITER_PREFIX), 16)
-            self.writers[writer] = LatestChange(number, index, data[1 + _WRITER_HEAD.size :])
+            result = data[len(VERSION_BYTE) + _WRITER_HEAD.size :]
+            self.writers[writer] = LatestChange(number, index, result)
 
 
 def _encode_undecided(decided_id: int, highest_ids: dict[Key, int]) -> bytes:
-    rows = (_UNDECIDED.pack(*key, pack_id(one)) for key, one in highest_ids.items())
+    rows = (_UNDECIDED.pack(*key, pack_id(highest_id)) for key, highest_id in highest_ids.items())
     return VERSION_BYTE + pack_id(decided_id) + b"".join(rows)
 
 
