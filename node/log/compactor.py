@@ -84,22 +84,16 @@ class KeyCompactor:
         if machine.local_offset > machine.first_offset:
             return  # Remote objects are never rewritten, so retention must remove them first.
         progress = machine.compaction
-        now_ms = store.confirmed_ms()
-        compactable_end = machine.stable_offset
-        if settings.compaction_lag_ms:
-            compactable_end = min(
-                compactable_end, store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
-            )
-        expired_until_ms = max(0, now_ms - settings.tombstone_retention_ms)
-        if progress.expired_offset(expired_until_ms) > compactable_end:  # the lag has been raised
-            expired_until_ms = 0
+        compactable_end, expired_until_ms = _age_limits(store, settings)
         # Nothing from a queue's cursor on is settled, so it is not worth reading.
         end = min([compactable_end, *(queue.cursor for queue in machine.queues)])
         queue_states = _queue_states(machine)
-        is_held = progress.has_held_records or progress.clean_offset < progress.scanned_offset
-        may_release = is_held and queue_states != self._queues_seen.get(local.group_id)
-        is_dirty = end > max(progress.scanned_offset, machine.first_offset)
-        has_work = is_dirty or may_release or progress.has_expiries(expired_until_ms)
+        has_kept_for_queues = (
+            progress.has_held_records or progress.clean_offset < progress.scanned_offset
+        )
+        may_release = has_kept_for_queues and queue_states != self._queues_seen.get(local.group_id)
+        has_unscanned = end > max(progress.scanned_offset, machine.first_offset)
+        has_work = has_unscanned or may_release or progress.has_expiries(expired_until_ms)
         if has_work and _is_worthwhile(store, settings, end, store.stamp().wall_time_ms):
             submit = partial(self._submit, local, local.group.term, settings)
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
@@ -143,6 +137,21 @@ class KeyCompactor:
         return reply
 
 
+def _age_limits(store: PartitionStore, settings: TopicSettings) -> tuple[int, int]:
+    """Returns the offset below which records are old enough to be compacted, and the time up to
+    which tombstones have expired."""
+    machine = store.machine
+    now_ms = store.confirmed_ms()
+    compactable_end = machine.stable_offset
+    if settings.compaction_lag_ms:
+        too_young_from = store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
+        compactable_end = min(compactable_end, too_young_from)
+    expired_until_ms = max(0, now_ms - settings.tombstone_retention_ms)
+    if machine.compaction.expired_offset(expired_until_ms) > compactable_end:
+        expired_until_ms = 0  # The lag has been raised, and covers some of these tombstones again.
+    return compactable_end, expired_until_ms
+
+
 def _is_worthwhile(store: PartitionStore, settings: TopicSettings, end: int, now_ms: int) -> bool:
     """Returns whether a pass, which reads the whole partition, is worth its cost now.
 
@@ -151,13 +160,15 @@ def _is_worthwhile(store: PartitionStore, settings: TopicSettings, end: int, now
     `max.compaction.lag.ms`.
     """
     machine = store.machine
+
+    def cost_from(offset: int) -> int:
+        return machine.count_records(offset) + store.stored_bytes(offset) // 1024
+
     scanned = machine.compaction.scanned_offset
-    total, unscanned, beyond = (
-        machine.count_records(offset) + store.stored_bytes(offset) // 1024
-        for offset in (0, scanned, max(scanned, end))
-    )
-    reread_cost = total - unscanned
-    new_cost = unscanned - beyond
+    total_cost = cost_from(0)
+    unscanned_cost = cost_from(scanned)
+    reread_cost = total_cost - unscanned_cost
+    new_cost = unscanned_cost - cost_from(max(scanned, end))
     limits = settings.kafka_limits
     pause_ms = reread_cost if limits is None else min(reread_cost, limits.compaction_lag_ms)
     return new_cost >= reread_cost or now_ms - machine.compaction.ended_at_ms >= pause_ms

@@ -27,7 +27,7 @@ from node.store.replica.store import PartitionStore
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2
 
-_EVER_MS = 2**63  # after any log time
+_EVER_MS = 2**63  # It follows every log time, so all producers count as idle by then.
 _BUCKETS_AT_ONCE = 16
 
 
@@ -130,7 +130,9 @@ class PartitionViews:
             cause = "trimmed" if is_trimmed else "redriven or purged"
             if is_compacted:
                 group = self._router.catalog.host_group(local.group.group_id)
-                cause = _removal(machine, was_recovered=bool(group and group.recovered_at_ms))
+                cause = _possible_causes(
+                    machine, was_recovered=bool(group and group.recovered_at_ms)
+                )
             raise refusal("RECORD_NOT_FOUND", f"record {offset} was {cause}")
         row = batches[0].row
         index_in_batch = offset - batches[0].row.base_offset
@@ -170,16 +172,24 @@ class PartitionViews:
         await local.group.read_index()
         producers = local.store.machine.producers
         now_ms = local.store.stamp().log_time_ms
-        after = int(request.page_token)
+        after_id = int(request.page_token)
         ids = list[int]()
         for bucket in range(producers.bucket_count):
-            ids += [i for i in producers.idle_in(bucket, _EVER_MS) if i > after]
+            ids += [
+                candidate_id
+                for candidate_id in producers.idle_in(bucket, _EVER_MS)
+                if candidate_id > after_id
+            ]
             if bucket % _BUCKETS_AT_ONCE == 0:
                 await asyncio.sleep(0)  # there may be 100,000
         # The next transaction can open before the last has ended here, so the oldest must win.
         transactions = reversed(local.store.machine.transactions.open.values())
-        oldest_transactions = {one.ref.producer_id: one for one in transactions}
-        ids += [i for i in oldest_transactions if i > after and producers.get(i) is None]
+        oldest_transactions = {opened.ref.producer_id: opened for opened in transactions}
+        ids += [
+            candidate_id
+            for candidate_id in oldest_transactions
+            if candidate_id > after_id and producers.get(candidate_id) is None
+        ]
         page_ids = heapq.nsmallest(request.page_size, ids)
         response = pb.ListProducersResponse()
         if len(ids) > len(page_ids):
@@ -210,7 +220,7 @@ class PartitionViews:
         return named.name if named is not None else ""
 
 
-def _removal(machine: PartitionMachine, *, was_recovered: bool) -> str:
+def _possible_causes(machine: PartitionMachine, *, was_recovered: bool) -> str:
     """Lists the possible causes of a record's removal, since the actual one is not stored."""
     causes = {
         "lost with a damaged disk": machine.compaction_serial and was_recovered,
@@ -218,7 +228,7 @@ def _removal(machine: PartitionMachine, *, was_recovered: bool) -> str:
         "removed by compaction": machine.compaction_serial,
         "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,
     }
-    return " or ".join(text for text, count in causes.items() if count)
+    return " or ".join(text for text, is_possible in causes.items() if is_possible)
 
 
 def _last_append_time_ms(store: PartitionStore) -> int:

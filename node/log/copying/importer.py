@@ -1,7 +1,11 @@
 """Writes the captured records and state of a partition into another one, on its leader.
 
-Restores and mirrors both use this, for dedicated partitions and for instances of shared groups.
-They differ in the stamp of their commands, and in the last one, which installs the staged state.
+The records are appended at their original offsets. The state, such as that of the queues, is then
+*staged*: sent in parts, which take effect only when the caller's last command installs them.
+
+Restores and mirrors both use this, for dedicated partitions and for *instances*, the partitions
+that share a Raft group. `stamp_type` is the class of their commands' time stamps, which tells a
+mirror's commands from others. Only appends carry a time.
 """
 
 from __future__ import annotations

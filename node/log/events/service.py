@@ -138,6 +138,7 @@ class EventLog:
                 self.add(replace(event, messages=messages, is_continuous=True))
 
     async def _count_here(self, local: LocalReplica, request: CountMessagesRequest) -> MessageCount:
+        """Counts one partition's `remaining` messages, and those that seeks have `passed`."""
         machine = local.store.machine
         catalog = self._router.catalog
         topic = catalog.topic(local.topic)
@@ -151,7 +152,7 @@ class EventLog:
             remaining = machine.count_records()
         account = machine.account_of(request.subscription_id)
         totals = account.totals if account and account.totals else {}
-        passed, _ = totals.get((Cause.SEEK, False), (0, 0))
+        passed, _ = totals.get((Cause.SEEK, False), (0, 0))  # False: they are no dead letters.
         await self._collect()  # After a deletion, the last drops could no longer be named.
         return MessageCount(remaining=remaining, passed=passed)
 

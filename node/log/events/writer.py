@@ -40,10 +40,10 @@ _PROMPT_BURST = 20
 _EVENTS_PER_COMMAND = 100
 _DETAIL_CHARACTERS_MAX = 500
 
-# These limit the events of one kind between two writes.
+# These limit the events of one kind between two writes. Further events are summarized by source.
 OF_SOURCE_MAX = 200
 OF_KIND_MAX = 500
-SUMMARIES_MAX = 50
+SUMMARIES_MAX = 50  # Further sources share summaries that name neither a namespace nor a user.
 
 _SEVERAL_CALLERS = EventCaller("several callers")
 
@@ -60,6 +60,8 @@ class PendingEvents:
         self._summaries: dict[object, dict[object, StoredEvent]] = {}  # by kind, then source
 
     def add(self, event: StoredEvent) -> None:
+        """Merges the event with the last of its operation and resource, if it continues that one.
+        The result moves to the end of the order."""
         series = event.operation, event.resource
         arrival = self._latest.get(series)
         merged = None if arrival is None else self._events[arrival].continued_by(event)
@@ -108,8 +110,11 @@ class PendingEvents:
 
 
 class EventLogWriter:
-    """Writes one command at a time, which it repeats until the controller answers. Without events,
-    it has no timer."""
+    """Writes one command at a time, which it repeats until the controller answers.
+
+    Events gather in the *pending* batch. A timer or `flush` sets `_due`, and `run` then swaps the
+    batch for an empty one and writes it. Without events, there is no timer.
+    """
 
     def __init__(self, cluster: Cluster, counters: NodeCounters) -> None:
         self._cluster = cluster
@@ -121,9 +126,10 @@ class EventLogWriter:
         self._timer_at = 0.0
         self._due = asyncio.Event()
         self._is_awaited = False  # A caller of `flush` waits for the pending batch.
-        self._pending_written = asyncio.Event()  # Each batch has its own.
-        self._latest_written: asyncio.Event | None = None  # of the batch with the latest event
-        self._prompt = defaultdict[str, TokenBucket](
+        self._pending_written = asyncio.Event()  # set once the pending batch is written
+        # That signal of the batch with the latest event, which may be pending or further along.
+        self._latest_written: asyncio.Event | None = None
+        self._immediate_writes = defaultdict[str, TokenBucket](
             partial(TokenBucket, _PROMPT_PER_S, _PROMPT_BURST)
         )
 
@@ -144,14 +150,15 @@ class EventLogWriter:
     async def record(self, event: StoredEvent, within_s: float = WAIT_S) -> None:
         """Works like `add`, but waits for the write unless the operation is part of a flood."""
         self.add(event)
-        allowance = self._prompt[event.operation]
+        allowance = self._immediate_writes[event.operation]
         if not allowance.wait_s(1):
             allowance.take(1)
             await self.flush(within_s)
 
     async def flush(self, within_s: float = WAIT_S) -> None:
         """Starts the pending write now, and waits briefly until all added events are written."""
-        if self._latest_written is self._pending_written:
+        has_pending_events = self._latest_written is self._pending_written
+        if has_pending_events:
             self._is_awaited = True
             self._due.set()
         if self._latest_written is not None:

@@ -13,6 +13,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
@@ -29,7 +30,14 @@ _REFRESH_TIMEOUT_S = 0.25
 _BLOCKERS_MAX = 10_000
 
 _Key = tuple[str, int]  # a subscription's id, and the partition count before a growth
-_Inquiry = tuple[Topic, TopicGrowth, Callable[[bool], None]]
+
+
+class _Question(NamedTuple):
+    """A caller that waits for the next inquiry."""
+
+    topic: Topic
+    growth: TopicGrowth
+    answer: Callable[[bool], None]
 
 
 class GrowthOrder:
@@ -59,7 +67,7 @@ class GrowthOrder:
             answer(True)
             return
         key = subscription_id, len(growth.boundary_offsets)
-        self._waiting[key].append((topic, growth, answer))
+        self._waiting[key].append(_Question(topic, growth, answer))
 
     async def may_begin(self, local: LocalReplica, subscription_id: str) -> bool:
         answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -71,11 +79,11 @@ class GrowthOrder:
         self.inquire(local, subscription_id, answer)
         return await answered
 
-    async def _answer_all(self, key: _Key, waiting: deque[_Inquiry]) -> None:
+    async def _answer_all(self, key: _Key, waiting: deque[_Question]) -> None:
         """Runs one inquiry for all waiting callers. Later callers wait for the next inquiry,
         because the answers to this one may be older than their seek."""
         topic, growth, _ = waiting[0]
-        answers = {answer: None for _, _, answer in waiting}
+        answers = {question.answer: None for question in waiting}  # without duplicates
         waiting.clear()
         is_reached = await self._are_boundaries_reached(key, topic, growth)
         for answer in answers:
@@ -93,14 +101,18 @@ class GrowthOrder:
             return (await self._router.ask(group_id, self._boundary, request, deadline)).is_reached
 
         async def behind(partitions: list[int]) -> list[int]:
+            """Returns the partitions that have not reached their boundary, or do not answer."""
             answers = await ask_all(partitions, is_reached)
             return [p for p, answer in zip(partitions, answers, strict=True) if answer is not True]
 
         # While one partition is known to be behind, asking the others would only add load.
-        blockers = await behind([self._blockers.pop(key)] if key in self._blockers else [])
-        blockers = blockers or await behind(
-            [p for p, boundary in enumerate(growth.boundary_offsets) if boundary]
-        )
+        last_blockers = [self._blockers.pop(key)] if key in self._blockers else []
+        blockers = await behind(last_blockers)
+        if not blockers:
+            with_records = [
+                partition for partition, boundary in enumerate(growth.boundary_offsets) if boundary
+            ]
+            blockers = await behind(with_records)
         if blockers:
             if len(self._blockers) >= _BLOCKERS_MAX:
                 del self._blockers[next(iter(self._blockers))]
@@ -118,17 +130,18 @@ class QueueHold:
         self._local = local
         self._queue = queue
         self._wake = wake
-        # These are values of `queue.seeks`, because a seek may return to the earlier records.
-        self._released_at: int | None = None
-        self._asked_at: int | None = None
+        # A seek may return to the earlier records, so an answer holds only while the counter
+        # `queue.seeks` has the value that it had at the question.
+        self._seeks_at_release: int | None = None  # None until the first release
+        self._seeks_at_inquiry: int | None = None  # None unless `poll` awaits an answer
 
     def poll(self) -> bool:
         """Returns whether the queue is held. If so, it starts an inquiry unless one is under
         way."""
-        if self._released_at != self._queue.seeks and self._asked_at is None:
-            self._asked_at = self._queue.seeks
+        if self._seeks_at_release != self._queue.seeks and self._seeks_at_inquiry is None:
+            self._seeks_at_inquiry = self._queue.seeks
             self._order.inquire(self._local, self._queue.subscription_id, self._answered)
-        return self._released_at != self._queue.seeks
+        return self._seeks_at_release != self._queue.seeks
 
     async def refresh(self) -> None:
         """Waits briefly for a new inquiry, since the last one may be long past."""
@@ -139,13 +152,13 @@ class QueueHold:
                     self._release(seeks)
 
     def _answered(self, is_reached: bool) -> None:
-        asked_at, self._asked_at = self._asked_at, None
+        seeks, self._seeks_at_inquiry = self._seeks_at_inquiry, None
         if is_reached:
-            self._release(asked_at)
+            self._release(seeks)
 
     def _release(self, seeks: int | None) -> None:
         if seeks == self._queue.seeks:
-            self._released_at = seeks
+            self._seeks_at_release = seeks
             self._wake()
 
 

@@ -54,10 +54,11 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         return found
 
     def may_begin() -> bool:
+        """Returns False while a voter is leaving the shared group."""
         host = catalog.host_group(topic.group_ids[0]) if current().is_shared else None
         return host is None or bool(staying_voters(host))
 
-    def make() -> BeginMove:
+    def begin_command() -> BeginMove:
         check_dedication(catalog, current())
         if not may_begin():
             text = f"the replicas of the shared group of {topic.name} are being moved"
@@ -69,7 +70,7 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         if pending_factor(current()) > final_factor:
             await access.command(lambda: _without_pending(current()), TopicAltered, deadline)
         await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
-        await access.command(make, Done, deadline)
+        await access.command(begin_command, Done, deadline)
     if not await poll_until(lambda: not current().founders, QUICK_RETRY_S, deadline):
         text = (
             f"{topic.name} is moving to a Raft group of its own, which will finish by itself."
@@ -101,7 +102,7 @@ class PolicyMoves:
         self._access = access
         self._catalog = access.catalog
         self._woken = asyncio.Event()
-        self._inputs: tuple[int, ...] = ()
+        self._inputs: tuple[int, ...] = ()  # the catalog's values that last woke the search
         cluster.on_change(self._catalog_changed)
         tasks.start(while_leading(cluster.machine, self._run), name="policy moves")
 
@@ -114,9 +115,11 @@ class PolicyMoves:
 
     def _read_only_mirrors(self) -> list[int]:
         """Returns the mirrors without their promotion steps, which would restart the search."""
-        return list(read_only_state(self._catalog)[::2])
+        mirrors_and_steps = read_only_state(self._catalog)  # They alternate.
+        return list(mirrors_and_steps[::2])
 
     async def _run(self) -> None:
+        """Searches all shared topics again whenever a value that decides about moves changes."""
         catalog = self._catalog
         handled_state = None
         while True:
@@ -129,7 +132,7 @@ class PolicyMoves:
                     await self._move_due(factor, nodes)
                 except RequestRefused as refused:
                     logger.warning("a shared topic lacks the replicas of its policy: %s", refused)
-                    if refused.reason != "QUOTA":
+                    if refused.reason != "QUOTA":  # A limit would refuse a prompt retry too.
                         await asyncio.sleep(SLOW_RETRY_S)
                         continue
                 handled_state = state
@@ -138,16 +141,16 @@ class PolicyMoves:
     async def _move_due(self, factor: int, nodes: int) -> None:
         """Moves the topics that need more replicas than `factor`, that of the shared groups."""
         catalog = self._catalog
-        after = 0
+        last_number = 0
         policy_factors = (
             policy.settings.replication_factor for policy in policies_of(catalog).policies
         )
         if min(max(policy_factors, default=0), nodes) <= factor:
             return
-        while numbers := list(islice(catalog.shared.numbers(after), MATCHED_PER_TURN)):
-            for topic in filter(None, map(catalog.topic, numbers)):
+        while topic_numbers := list(islice(catalog.shared.numbers(last_number), MATCHED_PER_TURN)):
+            for topic in filter(None, map(catalog.topic, topic_numbers)):
                 if not catalog.is_passive(topic.number) and topic_factor(catalog, topic) > factor:
                     with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
                         await dedicate(self._access, topic, Deadline(_POLICY_MOVE_S))
-            after = numbers[-1]
+            last_number = topic_numbers[-1]
             await asyncio.sleep(0)

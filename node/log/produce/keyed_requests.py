@@ -36,6 +36,10 @@ class KeyedRequest:
 
     A place is the position of a record in the request. `outcomes` are final, and the records at
     the `stale` places have to be routed again.
+
+    A request is *under way* until all its shares are finished. If some records are stale by then,
+    it is *suspended*, which `timer` shows, until a newer slot map puts it under way again or the
+    time `answer_by` comes. A share that finishes unanswered means that the caller has left.
     """
 
     topic: Topic
@@ -120,6 +124,7 @@ class KeyedRequests:
         return topic
 
     def splitting(self, topic: Topic, batch: bytes | memoryview) -> Steps[list[PartitionShare]]:
+        """Divides a batch among the partitions, in steps between which the caller may yield."""
         yield 0  # Large batches take turns before they are expanded.
         return (
             yield from split_by_partition(
@@ -154,6 +159,7 @@ class KeyedRequests:
                 group_id=topic.group_ids[share.partition],
                 batch=share.batch,
                 size=len(share.batch),
+                # The places of a second split count only the stale records, and are mapped back.
                 answer=partial(
                     request.answered, [stale[n] for n in share.places] if stale else share.places
                 ),

@@ -91,7 +91,7 @@ class ParkedAppends:
         if (stamp := store.parked_stamp()) is None:
             return None
         append.stamp = stamp
-        append.grants = ()
+        append.grants = ()  # No consumer can get leases from a parked instance.
 
         # Bound the backlog from above, including the appends that are not applied yet.
         machine = store.machine
@@ -99,7 +99,8 @@ class ParkedAppends:
         added_bytes = proposed.batch_bytes + len(append.batch)
         records = machine.next_offset - machine.first_offset + proposed.records
         records += append.record_count
-        size = shared.sizes.of(number)[1] + added_bytes
+        _, stored_bytes = shared.sizes.of(number)
+        size = stored_bytes + added_bytes
         if added_bytes > _UNAPPLIED_BYTES_MAX or 0 < settings.retention_bytes < size:
             return None
         rest_ms = settings.retention_ms or inf
@@ -109,8 +110,8 @@ class ParkedAppends:
                     rest_ms, self._queue_rest_ms(shared, subscription, append, records, size)
                 )
         if (due_at_ms := self._instances.due_at_ms(rest_ms)) is None:
-            return None
-        # Adding the number keeps the queues of one exchange from waking together.
+            return None  # The rest is too short.
+        # Adding the topic's number keeps the queues of one exchange from waking together.
         index = max(machine.applied_index, proposed.last_index)
         if index and (index + number) % UNATTENDED_COMMANDS_MAX == 0:
             due_at_ms = stamp.wall_time_ms
@@ -173,6 +174,7 @@ def _needs_services(store: InstanceStore, settings: TopicSettings, append: Appen
 
 
 def _shortest_ttl_ms(append: Append) -> float:
+    """Returns the time until the first record expires. In both columns, 0 means never."""
     columns = Columns.FromString(append.columns)
     earliest_ms = min(filter(None, columns.expires_at_ms), default=inf)
     shortest_ms = min(filter(None, columns.ttl_ms), default=inf)

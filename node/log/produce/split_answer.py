@@ -59,7 +59,10 @@ def combined_answer(
 ) -> wire.ProduceResponse:
     """Returns a response with one result per record. If all batches have failed, it has a single
     error instead: preferably one with an unknown outcome, and then one that is not retriable."""
-    first = next(r for r, places in zip(responses, shares, strict=True) if places[0] == 0)
+    # The partition of the request's first record stands for the whole request.
+    first = next(
+        response for response, places in zip(responses, shares, strict=True) if places[0] == 0
+    )
     if all(response.HasField("error") for response in responses):
         combined = wire.ProduceResponse()
         errors = (response.error for response in responses)
@@ -121,11 +124,13 @@ def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:
     offset = response.base_offset
     end = response.base_offset + count
     while offset < end:
-        # A varint begins with its lowest seven bits, so 128 consecutive results differ in one byte.
+        # A varint begins with its lowest seven bits, so 128 consecutive results differ in one byte:
+        #   results tag, length, offset tag | low byte | rest of the varint, common fields
         high, low = divmod(offset, 128)
-        tail = wire.ProduceResult(offset=high).SerializeToString()[1:] + common_fields
+        varint_rest = wire.ProduceResult(offset=high).SerializeToString()[1:]  # without its tag
+        tail = varint_rest + common_fields
         head = bytes((_RESULTS_TAG, 2 + len(tail), _OFFSET_TAG))
-        low_bytes = _BYTES[128:] if high else _BYTES[:128]
+        low_bytes = _BYTES[128:] if high else _BYTES[:128]  # The top bit means that more follow.
         encoded += [head + byte + tail for byte in low_bytes[low : low + end - offset]]
         offset = (high + 1) * 128
     return encoded

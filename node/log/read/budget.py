@@ -4,6 +4,11 @@ A reader that finds the budget full waits for its turn and holds nothing meanwhi
 cannot deadlock. But a client may leave a response unread for ever, and gRPC cannot withdraw one.
 While others wait, a reader whose client has received nothing for STALLED_S is therefore dropped.
 
+Each reader has a `BudgetShare`. It calls `request_room` before it reads, `hold` for what it has
+read, and `release` when the client has received that. A share that is refused goes through:
+
+    waiting ──there is room: `wake`──► admitted (its *turn*) ──`hold` or `leave`──► idle
+
 The readers of a restricted user must first pass a smaller budget of that user, with the same rules.
 """
 
@@ -91,8 +96,12 @@ class ReadBudget:
 
 
 class BudgetShare:
-    """Counts the bytes of one reader, or those of a part of `reader`. `wake` is called when its
-    turn has come, and `drop` at most once, when it must end because it is stalled."""
+    """Counts the bytes of one reader.
+
+    `wake` is called when its turn has come, and `drop` at most once, when it must end because it is
+    stalled. A reader's buffers have shares of their own (see `part`). Their `reader` is the main
+    share, which tracks the client's progress for all of them.
+    """
 
     def __init__(
         self,
@@ -164,8 +173,10 @@ class BudgetShare:
         self._budget.admit_next()
 
     def _charge(self, user_budget: ReadBudget, size: int) -> None:
-        excess = user_budget.bytes - user_budget.bytes_max
-        self._budget.excess_bytes += max(0, excess + size) - max(0, excess)
+        """Adds `size`, which may be negative, to the user's bytes and updates the node's excess."""
+        excess_before = max(0, user_budget.bytes - user_budget.bytes_max)
+        excess_after = max(0, user_budget.bytes + size - user_budget.bytes_max)
+        self._budget.excess_bytes += excess_after - excess_before
         user_budget.bytes += size
         if self.bytes:
             user_budget.holding[self] = None

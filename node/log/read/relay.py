@@ -26,8 +26,9 @@ _BUFFERED_BYTES_MAX = 1 << 20
 class RelaySource:
     """Buffers the responses of a forwarded Read, within the reader's `share` of the budget.
 
-    `ready` is called when there are responses, and `on_served` for each cursor that the node
-    serves. `on_lost` receives the other cursors, once their responses have been taken.
+    A *cursor* is the reader's position in one partition. `ready` is called when there are responses
+    to `take`, and `on_served` whenever the other node shows that it serves a cursor. `on_lost` gets
+    the cursors that need another source, but only once the buffer is empty, to keep the order.
     """
 
     def __init__(

@@ -103,13 +103,15 @@ class EntryBatch:
 
     def _add_trim(self, trim: TrimRule, mode: IdMode, index: int) -> bool:
         """Attaches a trim to the entry at this index, or returns False if there are too many."""
-        earlier, first, end = self._trims[-1] if self._trims else (None, 0, 0)
-        if earlier is not None and end == index and _replaces(trim, mode, earlier):
-            self._trims[-1] = trim, first, index + 1
-        elif len(self._trims) < (_BATCH_GROUP_TRIMS_MAX if trim.policy else _BATCH_TRIMS_MAX):
-            self._trims.append((trim, index, index + 1))
-        else:
+        if self._trims:
+            earlier, first, end = self._trims[-1]
+            if end == index and _replaces(trim, mode, earlier):
+                self._trims[-1] = trim, first, index + 1
+                return True
+        trims_max = _BATCH_TRIMS_MAX if trim.policy == RefPolicy.KEEP else _BATCH_GROUP_TRIMS_MAX
+        if len(self._trims) >= trims_max:
             return False
+        self._trims.append((trim, index, index + 1))
         return True
 
     def request(self) -> pb.ChangeEntriesRequest:
@@ -129,7 +131,7 @@ class EntryBatch:
 def _replaces(trim: TrimRule, mode: IdMode, earlier: TrimRule) -> bool:
     """Returns whether a trim removes all that the one before it would."""
     if 0 < trim.limit < 2 * BATCH_ENTRIES_MAX:
-        return False  # Each trim may remove that many.
+        return False  # LIMIT applies to each trim, so a merged one might remove too few entries.
     if trim == earlier:
         return True
     is_higher = trim.is_by_id and trim.threshold > earlier.threshold

@@ -2,6 +2,11 @@
 
 A stream first expires in its own log, which orders that with every XADD, EXPIRE and PERSIST. Only
 then is its topic deleted. Requests wait meanwhile, and end as for any deleted topic.
+
+    timer runs ──► due ──► open transactions end ──► EXPIRED is logged ──► topic is deleted
+
+A stream is *due* when its deadline has passed by the *confirmed* time, which lags after a forward
+jump of the clocks. A deadline is *undecided* while the transaction that set it is open.
 """
 
 from __future__ import annotations
@@ -68,11 +73,13 @@ class StreamExpiry:
     def __post_init__(self) -> None:
         self._calls = self._cluster.calls
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
-        self._removing: set[int] = set()
+        self._removing: set[int] = set()  # the groups for which `_remove` runs; they have no timer
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
+        # Every operation on entries or consumer groups checks the deadline first.
         self._router.runner.guard(("entries.", "pending."), self._refuse_if_due)
         self._router.watch_led(self._review)
+        # An idle shared topic may stay unloaded only until its deadline.
         self._router.instances.rests.append(_time_to_deadline_ms)
         self._router.watch_read_only(self._review_all)
         self._review_all()
@@ -159,10 +166,7 @@ class StreamExpiry:
             self._start(self._remove(local))
             return
         else:
-            confirmed_ms = store.confirmed_ms()
-            is_lagging = store.stamp().wall_time_ms - confirmed_ms > _LAG_MS_MAX
-            wait_s = (deadline_ms - confirmed_ms) / 1000
-            wait_s = min(wait_s, _LAG_MS_MAX / 1000 if is_lagging else _WAIT_S_MAX)
+            wait_s = _time_to_review_s(local, deadline_ms)
         loop = asyncio.get_running_loop()
         self._timers[group_id] = loop.call_later(wait_s, self._review, group_id)
 
@@ -171,6 +175,7 @@ class StreamExpiry:
             self._tasks.start(work, name="key expiry")
 
     async def _remove(self, local: LocalReplica) -> None:
+        """Takes steps until the topic is gone or the stream is no longer due."""
         failures = 0
         try:
             while topic := self._router.catalog.topic(local.topic):
@@ -209,6 +214,14 @@ async def propose_change(local: LocalReplica, change: pb.EntryChange) -> pb.Entr
         raise LeaderNotReady(str(error)) from error
     assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of a stream"
     return pb.EntryResult.FromString(reply.result)
+
+
+def _time_to_review_s(local: LocalReplica, deadline_ms: int) -> float:
+    """Returns the time until the deadline, or less if confirmed time may jump ahead."""
+    confirmed_ms = local.store.confirmed_ms()
+    is_lagging = local.store.stamp().wall_time_ms - confirmed_ms > _LAG_MS_MAX
+    wait_s_max = _LAG_MS_MAX / 1000 if is_lagging else _WAIT_S_MAX
+    return min((deadline_ms - confirmed_ms) / 1000, wait_s_max)
 
 
 def _time_to_deadline_ms(local: LocalReplica) -> float:

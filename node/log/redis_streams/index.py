@@ -2,6 +2,9 @@
 
 Ids rise with offsets, so the record index is searched like a sorted array. Removed records are
 never compared, because XSETID may have given lower ids to later ones. Functions raise CorruptRow.
+
+A *row* of the index describes one batch. A record is *live* unless it was removed, and
+`machine.live_offset(n)` is the first live offset from n on.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ RowIds = Sequence[int] | PackedRuns
 _SEARCHES_PER_TURN = 16
 _IDS_PER_TURN = 1_000
 _GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
+_NEAR_GALLOP = 4  # the factor by which steps grow in a search forward from a known offset
 
 
 def row_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None = None) -> RowIds:
@@ -99,22 +103,22 @@ def offset_after(store: PartitionStore, entry_id: int, near: int = 0) -> int:
         live = machine.live_offset(middle)
         row = store.index.find(live) if live < high else None
         first = high if row is None else machine.live_offset(max(low, row.base_offset))
-        if row is None or first >= high:
+        if row is None or first >= high:  # No record is live from `middle` to `high`.
             high = middle
         else:  # Within a row, the ids of removed records rise too.
             ids = row_ids(store, row)
-            place = bisect_right(ids, entry_id)
-            higher = machine.live_offset(max(first, row.base_offset + place))
-            if higher >= min(high, row.next_offset):
+            index_in_row = bisect_right(ids, entry_id)
+            higher = machine.live_offset(max(first, row.base_offset + index_in_row))
+            if higher >= min(high, row.next_offset):  # The row has no higher id.
                 low = row.next_offset
             elif higher > first or ids[higher - row.base_offset] == entry_id + 1:
-                return higher
-            else:
+                return higher  # The record before it cannot have a higher id.
+            else:  # All of the row's ids are higher, and so may be those of earlier rows.
                 found = first
                 high = min(middle, first)
-            step *= 4 if near else _GALLOP
+            step *= _NEAR_GALLOP if near else _GALLOP
         half = (low + high) // 2
-        middle = min(half, low + step // 4) if near else max(half, high - step)
+        middle = min(half, low + step // _NEAR_GALLOP) if near else max(half, high - step)
         if not near and middle < machine.local_offset < high:
             middle = machine.local_offset  # A search for a local entry must not need the store.
     return found
@@ -134,14 +138,14 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
             searches = 0
         if entry_id > last_id:
             searches += 1
-            following, row = await fetcher.read(
+            found_offset, row = await fetcher.read(
                 row_from, store, entry_id, base_offset + len(batch_ids)
             )
             if row is not None:
                 batch_ids = row_ids(store, row)
                 base_offset = row.base_offset
-                last = last_live_offset(store.machine, row.next_offset) or following
-                last_id = batch_ids[last - base_offset]
+                last_offset = last_live_offset(store.machine, row.next_offset) or found_offset
+                last_id = batch_ids[last_offset - base_offset]
         offset_by_id[entry_id] = _offset_in(store, batch_ids, base_offset, entry_id)
     return [offset_by_id[entry_id] for entry_id in ids]
 
@@ -153,9 +157,9 @@ def row_from(store: PartitionStore, entry_id: int, near: int = 0) -> tuple[int, 
 
 
 def _offset_in(store: PartitionStore, ids: RowIds, base: int, entry_id: int) -> int:
-    place = bisect_left(ids, entry_id)
-    offset = base + place
-    is_there = place < len(ids) and ids[place] == entry_id
+    index_in_row = bisect_left(ids, entry_id)
+    offset = base + index_in_row
+    is_there = index_in_row < len(ids) and ids[index_in_row] == entry_id
     return offset if is_there and store.machine.live_offset(offset) == offset else -1
 
 
@@ -163,7 +167,8 @@ def visible_last_id(store: PartitionStore) -> int:
     """Returns an id that separates the visible entries from all that will become visible."""
     machine = store.machine
     if machine.stable_offset < machine.visible_end:
-        return min((id_at(store, machine.stable_offset) or 1) - 1, machine.entries.decided_id)
+        first_hidden_id = id_at(store, machine.stable_offset) or 1  # of an open transaction
+        return min(first_hidden_id - 1, machine.entries.decided_id)
     return machine.entries.last_id
 
 

@@ -2,6 +2,9 @@
 
 `fill_at` selects entries by offset, and `fill_between` by a range of ids. To *open* a batch is to
 split it into records, which stay serialized. Functions raise CorruptEntry and CorruptRow.
+
+A *row* of the record index describes one batch. A *miss* (NotCached) is a batch that must first be
+fetched from the remote store. It ends the page, and is raised only if it comes first.
 """
 
 from __future__ import annotations
@@ -60,62 +63,62 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
     """Adds the entries at these offsets until the page is full. Returns how many it has covered."""
     records: list[bytes] = []
     id_runs = bytearray()
-    ids: list[int] = []  # These follow `id_runs`, and are not packed yet.
-    done = 0  # the number of offsets covered
+    unpacked_ids: list[int] = []  # These follow `id_runs`.
+    covered = 0
     opened_bytes = 0
     size = 0
     # The current batch has this range of offsets, bitmap of removed records, records and ids.
     base_offset = 0
     next_offset = 0
     removed = 0
-    stored: Sequence[bytes] = ()
-    stored_ids: RowIds = ()
-    # The batches opened so far, in order: (base_offset, next_offset, stored, stored_ids, removed).
+    batch_records: Sequence[bytes] = ()
+    batch_ids: RowIds = ()
+    # Those five values for each batch opened so far, by offset, as the offsets may be unsorted.
     opened: list[tuple[int, int, Sequence[bytes], RowIds, int]] = []
-    while done < len(offsets):
-        offset = offsets[done]
-        is_open = base_offset <= offset < next_offset
-        is_spent = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
-        if size >= _PAGE_BYTES or (is_spent and not is_open):
+    while covered < len(offsets):
+        offset = offsets[covered]
+        is_in_current = base_offset <= offset < next_offset
+        has_opened_enough = len(opened) >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+        if size >= _PAGE_BYTES or (has_opened_enough and not is_in_current):
             break
-        done += 1
+        covered += 1
         if offset < store.machine.first_offset:
             continue
-        if not is_open:
+        if not is_in_current:
             slot = bisect_right(opened, offset, key=itemgetter(1))
-            if slot == len(opened) or offset < opened[slot][0]:
+            if slot == len(opened) or offset < opened[slot][0]:  # No opened batch has it.
                 try:
                     if (row := store.find(offset)) is None:
                         continue
                     batch, cost = _open(store, row)
                 except NotCached:
-                    done -= 1  # The next page begins with the miss.
-                    if not done:
+                    covered -= 1  # The next page begins with the miss.
+                    if not covered:
                         raise
                     break
                 first = row.base_offset
                 removed = store.machine.compacted.bits(first, row.record_count)
                 opened.insert(slot, (first, row.next_offset, batch, row_ids(store, row), removed))
                 opened_bytes += cost
-            base_offset, next_offset, stored, stored_ids, removed = opened[slot]
+            base_offset, next_offset, batch_records, batch_ids, removed = opened[slot]
         index = offset - base_offset
-        count = 1 if removed else _run_length(offsets, done - 1, next_offset)
-        if count > 1:
-            run, run_bytes = _fitting(stored[index : index + count], _PAGE_BYTES - size)
-            run_ids = ids_at(stored_ids, base_offset, range(offset, offset + len(run)))
-            id_runs += pack_runs(ids) + pack_runs(run_ids)
-            ids.clear()
+        count = 1 if removed else _run_length(offsets, covered - 1, next_offset)
+        if count > 1:  # Consecutive entries are copied as one slice.
+            run, run_bytes = _fitting(batch_records[index : index + count], _PAGE_BYTES - size)
+            run_ids = ids_at(batch_ids, base_offset, range(offset, offset + len(run)))
+            id_runs += pack_runs(unpacked_ids) + pack_runs(run_ids)
+            unpacked_ids.clear()
             records += run
-            done += len(run) - 1
+            covered += len(run) - 1
             size += run_bytes
         elif not (removed and (removed >> index) & 1):
-            ids.append(stored_ids[index])
-            records.append(record := stored[index])
+            unpacked_ids.append(batch_ids[index])
+            records.append(record := batch_records[index])
             size += len(record)
     page.records.extend(records)
-    page.id_runs = bytes(id_runs) + pack_runs(ids)
+    page.id_runs = bytes(id_runs) + pack_runs(unpacked_ids)
     await pause_if_large(size)
-    return done
+    return covered
 
 
 def _run_length(offsets: Sequence[int], at: int, end: int) -> int:
@@ -130,7 +133,8 @@ def _run_length(offsets: Sequence[int], at: int, end: int) -> int:
 def _fitting(records: Sequence[bytes], room: int) -> tuple[Sequence[bytes], int]:
     """Returns the records up to the one that fills the room, and their size."""
     if (size := sum(map(len, records))) > room:
-        records = records[: 1 + sum(total < room for total in accumulate(map(len, records)))]
+        leaving_room = sum(total < room for total in accumulate(map(len, records)))
+        records = records[: leaving_room + 1]
         size = sum(map(len, records))
     return records, size
 
@@ -159,23 +163,23 @@ async def fill_between(
     opened_bytes = 0
     id_runs = []
     try:
-        for number, row in enumerate(rows, 1):
+        for row_count, row in enumerate(rows, 1):
             if row.base_offset >= end:
                 break
             if not (offsets := _shared_offsets(machine, row, first, end)):
                 continue
             base = row.base_offset
             offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
-            stored, cost = _open(store, row)
+            batch_records, cost = _open(store, row)
             ids = row_ids(store, row)
-            records, size = _fitting([stored[offset - base] for offset in offsets], room)
+            records, size = _fitting([batch_records[offset - base] for offset in offsets], room)
             page.records.extend(records)
             id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
             wanted -= len(records)
             room -= size
             opened_bytes += cost
-            is_spent = number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
-            if not wanted or room <= 0 or is_spent:
+            has_opened_enough = row_count >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES
+            if not wanted or room <= 0 or has_opened_enough:
                 page.is_full = True
                 break
             if not is_reverse and machine.live_offset(row.next_offset) >= end:

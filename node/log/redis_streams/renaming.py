@@ -38,6 +38,8 @@ _RENAMER = 0
 
 @dataclass(eq=False, repr=False)
 class StreamRenaming:
+    """Serves RENAME: changes the name in the catalog, and has the stream's leader confirm it."""
+
     _router: PartitionRouter
     _access: CatalogAccess
     _random: RandomSource
@@ -52,13 +54,14 @@ class StreamRenaming:
         refuse the renamed and the replaced topic. Raises RequestRefused."""
         await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         catalog = self._access.catalog
-        source = list[Topic]()  # the topic that each attempt found
-        mark = self._random.randrange(1, 1 << 64).to_bytes(8)
+        source_per_attempt = list[Topic]()
+        renaming_id = self._random.randrange(1, 1 << 64).to_bytes(8)
 
-        def make() -> RenameTopic:
+        def rename_command() -> RenameTopic:
             # A second try must not rename a stream that has taken the name meanwhile.
-            topic = self._access.topic_here(request.name, source[0].topic_id if source else None)
-            source.append(topic)
+            topic_id = source_per_attempt[0].topic_id if source_per_attempt else None
+            topic = self._access.topic_here(request.name, topic_id)
+            source_per_attempt.append(topic)
             check(topic)
             if (replaced := catalog.topic_by_name(request.new_name)) is not None:
                 if not request.replaces:
@@ -66,7 +69,7 @@ class StreamRenaming:
                 check(replaced)
             settings = own.StoredRedisKey.FromString(topic.settings)  # It keeps the other fields.
             settings.redis_key = request.redis_key
-            settings.renamed_by = mark
+            settings.renamed_by = renaming_id
             return RenameTopic(
                 topic_id=topic.topic_id,
                 settings_version=topic.settings_version,
@@ -76,8 +79,8 @@ class StreamRenaming:
             )
 
         with ignoring("ALREADY_EXISTS"):
-            await self._access.command(make, Done, deadline)
-            group_ids = source[-1].group_ids
+            await self._access.command(rename_command, Done, deadline)
+            group_ids = source_per_attempt[-1].group_ids
             for answer in await self._router.ask_all(group_ids, self._settle, Empty(), deadline):
                 if isinstance(answer, RequestRefused) and answer.reason != "TOPIC_NOT_FOUND":
                     text = f"the leader has not confirmed the new name: {answer.error.message}"
@@ -133,7 +136,8 @@ def has_other_name(router: PartitionRouter, local: LocalReplica, name: str) -> b
 
 
 async def require_name(router: PartitionRouter, local: LocalReplica, name: str) -> None:
-    """Raises RequestRefused TOPIC_NOT_FOUND, unless it is the leader that is behind."""
+    """Checks a name that `has_other_name` doubts. Returns if only this node's catalog was behind.
+    Raises RequestRefused TOPIC_NOT_FOUND, or LeaderNotReady if the controller does not answer."""
     topic = router.catalog.topic(local.topic)
     try:
         await router.topic(name, topic.topic_id if topic else "", Deadline(FRESH_S))

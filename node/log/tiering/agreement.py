@@ -108,9 +108,9 @@ class StoreAgreement:
         catalog = self._catalog
         if (row := catalog.group(group.group_id)) is None:
             raise StoreFailed("the partition was deleted")
-        nodes = {replica.replica_id: replica.node_id for replica in row.replicas}
+        node_by_replica = {replica.replica_id: replica.node_id for replica in row.replicas}
         others = () if self.is_in_use else (member.node_id for member in catalog.machines())
-        asked = sorted(filter(cluster.is_alive, {*nodes.values(), *others}))
+        asked = sorted(filter(cluster.is_alive, {*node_by_replica.values(), *others}))
 
         async def ask(node_id: int) -> str:
             try:
@@ -125,7 +125,9 @@ class StoreAgreement:
                 machine_id = catalog.machine_of(node_id)
                 raise StoreFailed(f"node {machine_id} cannot read a new object: {problem}")
         voters = group.configuration.voters
-        if 2 * sum(nodes.get(voter) in asked for voter in voters) <= len(voters):
+        confirming = [voter for voter in voters if node_by_replica.get(voter) in asked]
+        has_majority = 2 * len(confirming) > len(voters)
+        if not has_majority:
             raise StoreFailed("too few replicas are alive to confirm an upload")
 
     async def _find(self, request: StringValue) -> StringValue:

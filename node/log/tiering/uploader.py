@@ -1,7 +1,12 @@
 """Uploads the batches that exceed the local retention of a partition, and proposes their Offload.
 
+A *segment* is a run of batches that becomes one object in the remote store. It is drafted, built in
+memory, put, confirmed by the replicas' nodes, and proposed. Its Offload command then moves the
+*boundary* below which the replicas keep no records.
+
 A partition builds its next segment while earlier ones are on their way, and proposes them in order.
-After any failure it begins again at the replicated boundary.
+After any failure it begins again at the boundary. `led` is a partition in one term of this node's
+leadership, and a `transfer` reports progress and limits the bandwidth.
 """
 
 from __future__ import annotations
@@ -48,6 +53,7 @@ _PUT_RETRY_S = 2.5  # For so long a put is repeated, which is cheaper than build
 _BULK_BYTES = 1 << 20  # A partition that uploads less at a time waits for the next interval.
 _HARMLESS_FAILURES_MAX = 5  # Trims and elections also make attempts fail.
 _NOT_PROPOSED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused)
+_HARMLESS = ""  # the problem of a failed attempt that operators need not see
 
 
 @dataclass(slots=True)
@@ -84,6 +90,7 @@ class Uploader:
         self.offloaded_objects = 0
         self.offloaded_bytes = 0
         self.failures = 0
+        # Each segment holds a permit from before it is built until `_release` drops its data.
         self._memory = asyncio.Semaphore(SEGMENTS_IN_MEMORY_MAX)
 
     def has_work(self, led: LedPartition) -> bool:
@@ -109,14 +116,16 @@ class Uploader:
         with self.cluster.host.transfers.track(TransferKind.UPLOAD, group_id) as transfer:
             try:
                 while self.has_work(led):
-                    before = led.offloaded_bytes
-                    done = transfer.done_bytes
-                    if (problem := await self._attempt(led, transfer, failures > 0)) is None:
+                    offloaded_before = led.offloaded_bytes
+                    done_before = transfer.done_bytes
+                    problem = await self._attempt(led, transfer, failures > 0)
+                    if problem is None:
                         break
-                    done += led.offloaded_bytes - before
-                    transfer.take_back(max(0, transfer.done_bytes - done))
-                    failures = 1 if led.offloaded_bytes > before else failures + 1
-                    if not problem and failures > _HARMLESS_FAILURES_MAX:
+                    # Of a failed attempt, only the committed segments count as progress.
+                    committed_bytes = led.offloaded_bytes - offloaded_before
+                    transfer.take_back(max(0, transfer.done_bytes - done_before - committed_bytes))
+                    failures = 1 if committed_bytes > 0 else failures + 1
+                    if problem == _HARMLESS and failures > _HARMLESS_FAILURES_MAX:
                         problem = f"group {group_id} does not commit its uploads"
                     if problem and led.is_current:
                         self.failures += 1
@@ -126,7 +135,7 @@ class Uploader:
                 self.problems.clear(led)
 
     async def _attempt(self, led: LedPartition, transfer: Transfer, has_failed: bool) -> str | None:
-        """Returns None after a success, or else the problem, which is empty if it is harmless."""
+        """Returns None after a success, and otherwise a text for operators or _HARMLESS."""
         try:
             transfer.total_bytes = transfer.done_bytes + led.excess_bytes()
             if has_failed or not self.agreement.is_in_use:
@@ -136,12 +145,12 @@ class Uploader:
         except (StoreFailed, ControllerUnavailable) as error:
             return str(error)
         except NotOwner:
-            return ""
+            return _HARMLESS
         except (CorruptEntry, CorruptRow) as error:
             is_repaired = not led.is_current or await self.repair(led.local, error)
-            return "" if is_repaired else f"group {led.local.group_id}: {error}"
+            return _HARMLESS if is_repaired else f"group {led.local.group_id}: {error}"
         except _NOT_PROPOSED:
-            return ""
+            return _HARMLESS
         return None
 
     async def _prepare(self, led: LedPartition) -> None:
@@ -158,29 +167,30 @@ class Uploader:
 
     async def _upload_backlog(self, led: LedPartition, transfer: Transfer) -> None:
         """Uploads the due records. Later ones are included only while they fill large segments."""
-        goal = led.local.store.machine.next_offset
-        after = 0
+        backlog_end = led.local.store.machine.next_offset
+        built_end = 0
         is_bulk = False
-        started: list[asyncio.Task[None]] = []
+        segment_tasks: list[asyncio.Task[None]] = []
         async with TaskGroup("upload") as tasks:
-            while (after < goal or is_bulk) and self._draft(led, after):
-                if len(started) == _UNCOMMITTED_SEGMENTS_MAX:
-                    await asyncio.wait([started.pop(0)])
+            while (built_end < backlog_end or is_bulk) and self._draft(led, built_end):
+                if len(segment_tasks) == _UNCOMMITTED_SEGMENTS_MAX:
+                    await asyncio.wait([segment_tasks.pop(0)])
                 await self._memory.acquire()
                 try:
-                    if (outgoing := await self._build(led, after, transfer)) is None:
+                    if (outgoing := await self._build(led, built_end, transfer)) is None:
                         self._memory.release()
                         return
-                    work = self._offload(led, outgoing, started[-1:])
-                    started.append(tasks.start(work, name="segment"))
+                    work = self._offload(led, outgoing, segment_tasks[-1:])
+                    segment_tasks.append(tasks.start(work, name="segment"))
                 except BaseException:
                     self._memory.release()
                     raise
-                started[-1].add_done_callback(partial(self._release, outgoing))
-                after = outgoing.segment.next_offset
+                segment_tasks[-1].add_done_callback(partial(self._release, outgoing))
+                built_end = outgoing.segment.next_offset
                 is_bulk = outgoing.segment.object_bytes >= _BULK_BYTES
 
     def _release(self, outgoing: _Outgoing, _task: object = None) -> None:
+        """Frees a segment's memory once: after its put, or else when its task ends."""
         if outgoing.data is not None:
             outgoing.data = None
             self._memory.release()
@@ -199,6 +209,7 @@ class Uploader:
         return None if draft is None or led.awaits_more(after) else draft
 
     async def _build(self, led: LedPartition, after: int, transfer: Transfer) -> _Outgoing | None:
+        """Reads the next due segment from the offset `after` on, at the transfer's pace."""
         if (draft := self._draft(led, after)) is None:
             return None
         total = transfer.done_bytes + led.excess_bytes(after)
@@ -206,15 +217,15 @@ class Uploader:
         transfer.advance(0, added_bytes=max(0, total - transfer.total_bytes))
         transfer.total_bytes = total
         while not is_complete:
-            size = draft.size
+            size_before = draft.size
             is_complete = draft.fill()
-            await self._pace(led, transfer, draft.size - size)
+            await self._pace(led, transfer, draft.size - size_before)
             await asyncio.sleep(0)
             led.require_current()
         folder = group_folder(self.cluster.catalog.cluster_id, led.local.group_id)
         upload = Upload(draft.next_offset, led.term)
-        bits = self.cluster.platform.random.randrange(0, 1 << 64)
-        built = draft.finish(segment_name(folder, draft.base_offset, upload, bits))
+        random_suffix = self.cluster.platform.random.randrange(0, 1 << 64)
+        built = draft.finish(segment_name(folder, draft.base_offset, upload, random_suffix))
         return None if built is None else _Outgoing(*built)
 
     async def _pace(self, led: LedPartition, transfer: Transfer, size: int) -> None:
@@ -230,14 +241,14 @@ class Uploader:
     ) -> None:
         """Uploads a segment, and proposes it after the previous one, whose task is in `earlier`."""
         segment = outgoing.segment
-        may_commit = False
+        may_commit = False  # The object must stay if its Offload can still be committed.
         try:
             await self._put(outgoing)
             await self.agreement.confirm(led.local.raft, segment.name)
             await self.ownership.note_use()
             if earlier:
                 await asyncio.wait(earlier)
-                earlier.pop().result()
+                earlier.pop().result()  # This raises if the previous segment has failed.
             may_commit = True
             try:
                 await retry(partial(self._propose, led, segment), Deadline(HOLD_S), on=Throttled)
