@@ -3,6 +3,9 @@
 The leader searches for due work, so that applying a command only has to validate and execute it.
 The search is level-triggered: a new leader finds whatever its predecessor left undone.
 
+A *round* checks each partition once. A partition whose check has found nothing is *quiet*: rounds
+skip it until its state changes or something expires.
+
 An *instance* is a partition that lives in a shared Raft group. It is unloaded while idle, so this
 module also reports when it will have work again.
 """
@@ -164,7 +167,8 @@ class LeaderMaintenance:
         if (promotion := due_promotion(self.catalog, local)) is not None:
             self._propose(local, promotion)
             return
-        if local.group is local.raft:
+        is_dedicated = local.group is local.raft
+        if is_dedicated:
             self._propose(local, store.due_machine_version(self.catalog.counters.machine_version))
         else:
             self.upgrade_instance(local.group_id)
@@ -183,9 +187,15 @@ class LeaderMaintenance:
             is_trimmed = self._trim(local, settings)
         self._propose(local, due_expiry(store, self._is_nameless))
         self._drop(local)
+        self._note_quiet_period(local, settings, is_trimmed=is_trimmed, may_trim=bool(may_trim))
+
+    def _note_quiet_period(
+        self, local: LocalReplica, settings: TopicSettings, *, is_trimmed: bool, may_trim: bool
+    ) -> None:
+        """Records for how long rounds may skip a partition that was just checked."""
         findings = self._findings[local.group_id]
         is_done = findings.empty_drop_scans >= _DROP_SCANS and not findings.has_proposed
-        quiet_ms = time_to_expiry_ms(store) if is_done and is_trimmed else 0
+        quiet_ms = time_to_expiry_ms(local.store) if is_done and is_trimmed else 0
         findings.aged_at_ms = _aged_at_ms(local, settings) if quiet_ms and may_trim else inf
         findings.quiet_state = self._state(local)
         findings.has_proposed = False
@@ -242,7 +252,8 @@ class LeaderMaintenance:
         """Returns a value that changes with every input of `check`, except for the time."""
         catalog = self.catalog
         store = local.store
-        changes = catalog.edits if local.group is local.raft else catalog.alterations
+        is_dedicated = local.group is local.raft
+        changes = catalog.edits if is_dedicated else catalog.alterations
         is_current = self.replicas.is_catalog_current
         return store.leader_term, store.machine.applied_index, changes, is_current
 
@@ -267,13 +278,14 @@ class LeaderMaintenance:
         """Proposes a trim if one is due, and returns whether the search has covered everything."""
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
         queues = local.store.machine.queues if settings.retention_keeps_backlog else ()
+        queue_ids = (queue.subscription_id for queue in queues)
         try:
             trim = due_trim(
                 local.store,
                 retention_ms=settings.retention_ms,
                 retention_bytes=settings.retention_bytes,
                 consumed_by=self._consumed_by(local) if is_consumed_known else (),
-                kept_for=list(filterfalse(self._is_deleted, (q.subscription_id for q in queues))),
+                kept_for=list(filterfalse(self._is_deleted, queue_ids)),
             )
         except CorruptRow as error:
             self.damaged(local, error)

@@ -49,9 +49,9 @@ class DedupWindow:
     def __init__(self) -> None:
         self.first = 0
         self.next = 0
-        self._numbers: dict[bytes, int] = {}
-        self._blocks: dict[int, _Block] = {}
-        self._dirty: dict[int, None] = {}
+        self._numbers: dict[bytes, int] = {}  # the latest number of each id
+        self._blocks: dict[int, _Block] = {}  # by id number // _BLOCK_IDS
+        self._dirty: dict[int, None] = {}  # blocks changed or deleted since the last checkpoint
 
     @property
     def count(self) -> int:
@@ -76,7 +76,7 @@ class DedupWindow:
             return known
         if settings.dedup_overflow is not c.DedupOverflow.REFUSE:
             return None
-        self._drop(settings, log_time_ms, room=self.count)
+        self._drop(settings, log_time_ms, room=self.count)  # This drops only expired ids.
         if self.count < settings.dedup_window_count:
             return None
         text = f"{self.count} dedup ids are remembered, the topic's maximum"
@@ -226,11 +226,11 @@ class DedupWindow:
 
     def restore(self, name: bytes, data: bytes) -> None:
         """Loads one block. Blocks arrive in ascending order, after `first` and `next` are set."""
-        number = int(name.removeprefix(_PREFIX), 16)
-        block = self._blocks[number] = _decode(name, data)
-        for at, dedup_id in enumerate(block.ids, number * _BLOCK_IDS):
-            if at >= self.first:
-                self._numbers[dedup_id] = at
+        block_number = int(name.removeprefix(_PREFIX), 16)
+        block = self._blocks[block_number] = _decode(name, data)
+        for id_number, dedup_id in enumerate(block.ids, block_number * _BLOCK_IDS):
+            if id_number >= self.first:
+                self._numbers[dedup_id] = id_number
 
 
 def _has_expired(log_time_ms: int, settings: c.Settings, now_ms: int) -> bool:

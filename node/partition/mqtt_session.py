@@ -306,8 +306,8 @@ def _apply_offsets(
     unacknowledged ones, and settles and counts the others."""
     held = set(state.held)
     reported = sorted((*progress.held, *progress.settled, *progress.expired))
-    new = tuple(offset for offset in reported if offset < stable_offset and offset not in held)
-    taken = _take_from_queue(queue, new)
+    new = [offset for offset in reported if offset < stable_offset and offset not in held]
+    taken = _take_from_queue(queue, tuple(new))
     owned = held.union(taken)  # What the report says about any other record is ignored.
 
     # The length limit may have dropped records that the connection had read and has delivered.

@@ -16,7 +16,8 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 BLOCK_OFFSETS = 4_096
 _FULL = (1 << BLOCK_OFFSETS) - 1
-_SEGMENT_BLOCKS = 16
+_SEGMENT_BLOCKS = 16  # A checkpoint stores this many blocks in one segment.
+_DIGIT_ONE = ord("1")
 _SPARSE_MAX = 32  # below this many bits, visiting runs is faster than visiting all positions
 _BLOCK_HEAD = struct.Struct("<BH")  # number within the segment, bytes that follow
 
@@ -34,16 +35,16 @@ def bits_at(places: Sequence[int], count: int) -> int:
     """Returns the bits at distinct `places`, which are below `count`."""
     if len(places) == count:
         return run_bits(0, count)
-    marks = bytearray(b"0" * count)
+    digits = bytearray(b"0" * count)  # Setting a bit of an integer would copy it each time.
     for place in places:
-        marks[count - 1 - place] = 49  # "1"
-    return int(marks, 2)
+        digits[count - 1 - place] = _DIGIT_ONE
+    return int(digits, 2)
 
 
 def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
     """Yields the first and the last offset of each run of consecutive offsets, in order."""
     while bits:
-        gap = (bits & -bits).bit_length() - 1
+        gap = (bits & -bits).bit_length() - 1  # `first_bit`, without the cost of a call
         bits >>= gap
         count = _low_ones(bits)
         yield base + gap, base + gap + count - 1
@@ -57,7 +58,7 @@ def ranges_of(base: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def first_bit(bits: int) -> int:
-    """Returns the position of the lowest set bit."""
+    """Returns the position of the lowest set bit, which is all that `bits & -bits` keeps."""
     return (bits & -bits).bit_length() - 1
 
 
@@ -73,7 +74,8 @@ def offsets_of(base: int, bits: int) -> Sequence[int]:
     if count < _SPARSE_MAX:
         return [n for first, last in runs(base, bits) for n in range(first, last + 1)]
     # The binary digits, lowest first and with "0" as a zero byte, select offsets without a loop.
-    return list(compress(span, f"{bits >> gap:b}"[::-1].replace("0", "\0").encode()))
+    selectors = f"{bits >> gap:b}"[::-1].replace("0", "\0").encode()
+    return list(compress(span, selectors))
 
 
 def lowest(bits: int, count: int) -> int:
@@ -93,7 +95,8 @@ def lowest(bits: int, count: int) -> int:
 
 def _low_ones(bits: int) -> int:
     """Returns the number of consecutive set bits from position 0 on."""
-    return (~bits & (bits + 1)).bit_length() - 1
+    lowest_clear_bit = ~bits & (bits + 1)
+    return lowest_clear_bit.bit_length() - 1
 
 
 class SettledOffsets:
@@ -102,8 +105,8 @@ class SettledOffsets:
 
     def __init__(self, floor: int = 0) -> None:
         self.floor = floor
-        self._blocks: dict[int, int] = {}
-        self._dirty: dict[int, None] = {}  # segments
+        self._blocks: dict[int, int] = {}  # bits by offset // BLOCK_OFFSETS; none is empty
+        self._dirty: dict[int, None] = {}  # the segments changed since the last checkpoint
 
     def add(self, base: int, bits: int) -> None:
         """Settles the offsets. Those below the floor are ignored."""
@@ -168,11 +171,14 @@ class SettledOffsets:
     def unsettled(self, base: int, bits: int) -> int:
         """Returns those of the offsets that are not settled."""
         if base < self.floor:
-            bits = bits >> (self.floor - base) << (self.floor - base)
+            below_floor = self.floor - base
+            bits = (bits >> below_floor) << below_floor
         number, shift = divmod(base, BLOCK_OFFSETS)
-        for place in range((shift + bits.bit_length() - 1) // BLOCK_OFFSETS + 1):
-            if block := self._blocks.get(number + place):
-                bits &= ~((block << (place * BLOCK_OFFSETS)) >> shift)
+        block_count = (shift + bits.bit_length() - 1) // BLOCK_OFFSETS + 1
+        for index in range(block_count):
+            if block := self._blocks.get(number + index):
+                settled = (block << (index * BLOCK_OFFSETS)) >> shift  # relative to `base`
+                bits &= ~settled
         return bits
 
     def ranges(self) -> Iterator[tuple[int, int]]:
@@ -203,6 +209,7 @@ class SettledOffsets:
         self._raise_floor()
 
     def _raise_floor(self) -> None:
+        """Moves the floor to the first unsettled offset, and drops the blocks that it passes."""
         while True:
             number, shift = divmod(self.floor, BLOCK_OFFSETS)
             settled = _low_ones(self._blocks.get(number, 0) >> shift)

@@ -23,10 +23,12 @@ from node.partition.transactions import OpenTransaction, Transactions
 def stage_inputs(
     machine: Partition, index: int, command: c.StageInputs
 ) -> c.Noted | c.CommandRefused:
+    """Prepares all of the inputs or none. With `commits`, it also commits the transaction."""
     ref = command.transaction
     transactions = machine.transactions
     if (refused := transactions.check(ref)) is not None:
-        return c.Noted() if command.commits and transactions.outcome(ref) else refused
+        is_repeated_commit = command.commits and transactions.outcome(ref)
+        return c.Noted() if is_repeated_commit else refused
     known = transactions.get(ref)
     opened_at = index if known is None else known.index
     if (refused := check_inputs(machine, opened_at, command)) is not None:
@@ -46,6 +48,7 @@ def join(machine: Partition, ref: c.TransactionRef, index: int) -> OpenTransacti
 def end_transaction(
     machine: Partition, ref: c.TransactionRef, is_committed: bool, reply: c.Appended | None = None
 ) -> c.TransactionEnded:
+    """Applies the outcome to the records and the inputs. A repeat gets the first outcome."""
     transactions = machine.transactions
     ended = transactions.end(
         ref,

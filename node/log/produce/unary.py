@@ -1,4 +1,7 @@
-"""Serves unary Produce calls, and lets those with a single record share batches."""
+"""Serves unary Produce calls, and lets those with a single record share batches.
+
+`service.shares` is unrelated to that: it is each restricted user's part of the node's memory.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +99,9 @@ class UnaryProduce:
                 run = self._join_run(topic)
                 partition = run.partition
             try:
-                response = await self._share(request, topic, partition, encoded, record, deadline)
+                response = await self._store_with_others(
+                    request, topic, partition, encoded, record, deadline
+                )
             finally:
                 if user:
                     self._service.shares.give(user, len(encoded) + RECORD_OVERHEAD_BYTES)
@@ -106,7 +111,7 @@ class UnaryProduce:
                 return response
         return await self._service.produce(received, deadline, user)
 
-    async def _share(
+    async def _store_with_others(
         self,
         request: wire.ProduceRequest,
         topic: Topic,
@@ -120,7 +125,7 @@ class UnaryProduce:
         if partition >= topic.partitions or deadline.left_s() < _PATIENCE_S_MIN:
             return None
         group_id = topic.group_ids[partition]
-        is_routed = not request.HasField("partition")
+        is_routed = not request.HasField("partition")  # This node has chosen the partition.
         if self._router.leadership(group_id) is None:
             return None
         if not self._service.queues.has_room(group_id, len(encoded)):
@@ -193,7 +198,7 @@ def _single_record(received: ReceivedProduce) -> tuple[bytes, Record] | None:
         record = Record.FromString(encoded)
     except DecodeError:
         return None
-    # Any further field of the batch or its list takes two more bytes.
+    # The batch has no other field if its size is that of the count (two bytes) and of this list.
     list_bytes = _field_bytes(len(encoded))
     if len(batch) != 2 + _field_bytes(list_bytes):
         return None

@@ -143,11 +143,12 @@ class LocalSource:
         machine = self.local.store.machine
         removed = machine.compacted.bits(row.base_offset, row.record_count)
         if removed or not is_dense(batch, row.record_count):
-            place, batch = surviving(batch, removed)
-            if place is None:
+            # Cut out the removed records, and narrow the row to the span of the remaining ones.
+            first_surviving, batch = surviving(batch, removed)
+            if first_surviving is None:
                 return []
             row = row._replace(
-                base_offset=row.base_offset + place, record_count=places_of(batch)[-1] + 1
+                base_offset=row.base_offset + first_surviving, record_count=places_of(batch)[-1] + 1
             )
             first = max(first, row.base_offset)
             end = min(end, row.next_offset)

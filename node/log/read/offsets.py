@@ -31,7 +31,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
-_SEARCHES_MAX = 64
+_SEARCHES_MAX = 64  # So many searches by creation time can be resumed.
 
 _QUERIES_PER_TURN = 1_000
 
@@ -141,7 +141,7 @@ class Offsets:
                 case "time_ms":
                     offset = await fetcher.read(local.store.offset_appended_at, start.time_ms)
                     offset = min(offset, end)
-                case _:
+                case _:  # "latest", or no start at all
                     offset = end
             live = machine.live_offset(offset)
             may_fetch = not start.HasField("earliest")
@@ -240,12 +240,17 @@ class _RecordTimes:
 
     async def _at(self, offset: int) -> int | None:
         row = self._store.find(offset)
-        if row is None or not self._by_created or row_features(row) & APPEND_TIMED:
-            return None if row is None else row.append_time_ms
+        if row is None:
+            return None
+        if not self._by_created or row_features(row) & APPEND_TIMED:
+            return row.append_time_ms
         base_offset, records = self._opened
         if not records or row.base_offset != base_offset:
             await asyncio.sleep(0)
-            if not self._store.find(offset) or (stored := _stored(self._store, offset)) is None:
+            if not self._store.find(offset):  # It was trimmed meanwhile.
+                return None
+            stored = _stored(self._store, offset)
+            if stored is None:
                 return None
             row = stored.row
             records = records_of(stored.batch)
@@ -262,7 +267,7 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
         return None
     row = stored.row
     batch = stored.batch
-    skipped: int | None = 0
+    skipped: int | None = 0  # the records before the first that survives; None if none does
     omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
     omitted |= run_bits(0, first_offset - row.base_offset)
     if omitted:

@@ -46,6 +46,7 @@ WAITING_BYTES_MAX = 32 << 20
 _ENTRY_BYTES = 300  # This is the memory of a waiting entry without its record.
 _GATHER_S_MAX = 0.005
 _QUIET_TURNS = 3  # A reply takes two turns of the event loop to leave.
+_LANE_WRITER = 0  # The other writers have the numbers from 1 on.
 _OTHER_WRITERS = 16  # So many changes other than batches of the lane run at once for a stream.
 
 
@@ -89,7 +90,7 @@ class _Writers:
 
     def __init__(self) -> None:
         self.free = asyncio.LifoQueue[int]()
-        self.users = 0
+        self.users = 0  # the changes that have a writer or wait for one
         for number in range(_OTHER_WRITERS, 0, -1):
             self.free.put_nowait(number)
 
@@ -229,6 +230,7 @@ class RedisStreamService:
     async def _send(
         self, group_id: int, writer: int, request: pb.ChangeEntriesRequest, deadline: Deadline
     ) -> pb.EntryResult:
+        """Numbers a change and sends it to the leader, which recognizes retries by that number."""
         await self.ensure_version()
         self._first_writer = self._first_writer or self._random.randrange(1, 1 << 63)
         request.change.writer = self._first_writer + writer
@@ -250,7 +252,7 @@ class RedisStreamService:
         try:
             request = waiting.batch.request()
             await pause_if_large(waiting.batch.size)
-            result = await self._send(group_id, 0, request, waiting.deadline)
+            result = await self._send(group_id, _LANE_WRITER, request, waiting.deadline)
         except asyncio.CancelledError:
             self._finish(waiting, RequestRefused("OUTCOME_UNKNOWN", "the node is shutting down"))
             raise

@@ -1,4 +1,7 @@
-"""Holds the accounts of a partition's stream subscriptions, and what all its accounts share."""
+"""Holds the accounts of a partition's stream subscriptions, and what all its accounts share.
+
+An *account* counts what became of a subscription's records: acknowledged, or removed for a cause.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +53,13 @@ class AccountTable(BucketTable[str, Account]):
             return account
         return self._with_pool(account, account.pooled_at)
 
-    def _with_pool(self, pooled: Account, joined: Account) -> Account:
-        """Returns a copy of an account, plus what the pool has counted since its state `joined`."""
+    def _with_pool(self, pooled: Account, pool_at_joining: Account) -> Account:
+        """Returns a copy of an account, plus what the pool has counted since the account joined."""
         account = pooled.copy()
         pool = self._rows(subscription_bucket(POOL_ID))[POOL_ID]
-        account.filtered += pool.filtered - joined.filtered
+        account.filtered += pool.filtered - pool_at_joining.filtered
         for key, (records, at_ms) in (pool.totals or {}).items():
-            earlier, _ = (joined.totals or {}).get(key, (0, 0))
+            earlier, _ = (pool_at_joining.totals or {}).get(key, (0, 0))
             if records > earlier:
                 account.totals = with_total(account.totals, *key, records - earlier, at_ms)
         complete_from = max(account.history.complete_from, pool.history.complete_from)

@@ -101,17 +101,21 @@ class CoordinatorTable:
         if command.HasField("hold"):
             return self._hold(command.attempt, command.hold.duration_ms, log_time_ms)
         if command.HasField("expire"):
-            for key in command.expire.keys:
-                idle = self.row(key)
-                if idle.key and rows.is_idle(idle, now):
-                    self._rows.remove(key)
-                    self._index(idle, -1)
+            self._forget_idle(command, now)
             return own.CoordinatorReply()
         row, reply = self._evaluate(command, now)
         if row is not None:
             row.changed_ms = log_time_ms
             self._store(row)
         return reply
+
+    def _forget_idle(self, command: own.CoordinatorCommand, now: Circumstances) -> None:
+        """Removes those of the command's rows that are still idle."""
+        for key in command.expire.keys:
+            row = self.row(key)
+            if row.key and rows.is_idle(row, now):
+                self._rows.remove(key)
+                self._remove_from_indexes(row)
 
     def take_counts(self) -> Counter[str]:
         """Returns the events since the last call: `begun`, `committed`, and aborts by reason."""
@@ -143,7 +147,7 @@ class CoordinatorTable:
         old = self.row(row.key)
         new = row.transaction
         if old.key:
-            self._index(old, -1)
+            self._remove_from_indexes(old)
         self._count(old.transaction, new)
         if new.number > self._last_number:
             self._last_number = new.number
@@ -151,9 +155,10 @@ class CoordinatorTable:
         if rows.is_session(row.key):
             self._lend_id(old.transaction, new)
         self._rows.put(row.key, row.SerializeToString())
-        self._index(row, 1)
+        self._add_to_indexes(row)
 
     def _count(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
+        """Counts, for metrics, the transactions that a change of a row has begun or decided."""
         is_new = new.number != old.number
         self._counts["begun"] += 1 if is_new else 0
         if is_new and old.state == rows.OPEN:
@@ -168,29 +173,37 @@ class CoordinatorTable:
         is_new = new.number != old.number
         if is_new and self._free_ids and self._free_ids[-1] == new.producer_id:
             self._free_ids.pop()
-        if old.state in UNFINISHED and (is_new or new.state not in UNFINISHED):
+        has_old_ended = old.state in UNFINISHED and (is_new or new.state not in UNFINISHED)
+        if has_old_ended:
             self._free_ids.append(old.producer_id)
-        if is_new and new.producer_id and new.state not in UNFINISHED:
+        has_new_ended_at_once = is_new and new.state not in UNFINISHED
+        if has_new_ended_at_once and new.producer_id:
             self._free_ids.append(new.producer_id)
         self._is_head_changed = True
 
-    def _index(self, row: own.CoordinatorRow, sign: int) -> None:
-        """Adds a row to the derived tables, or removes it if `sign` is -1."""
+    def _add_to_indexes(self, row: own.CoordinatorRow) -> None:
         transaction = row.transaction
-        tallies = [self._own_rows]
-        self.row_count += sign
+        self.row_count += 1
+        if row.owner:
+            self._own_rows[row.owner] += 1
         if transaction.state in UNFINISHED:
-            tallies.append(self._own_unfinished)
             self.due_ms[row.key] = transaction.deadline_ms if transaction.state == rows.OPEN else 0
             if transaction.running_attempt:
                 self.running_ms[row.key] = transaction.running_since_ms
-            if sign < 0:
-                del self.due_ms[row.key]
-                self.running_ms.pop(row.key, None)
+            if row.owner:
+                self._own_unfinished[row.owner] += 1
+
+    def _remove_from_indexes(self, row: own.CoordinatorRow) -> None:
+        tallies = [self._own_rows]
+        self.row_count -= 1
+        if row.transaction.state in UNFINISHED:
+            tallies.append(self._own_unfinished)
+            self.due_ms.pop(row.key, None)
+            self.running_ms.pop(row.key, None)
         if not row.owner:
             return
         for tally in tallies:
-            tally[row.owner] += sign
+            tally[row.owner] -= 1
             if not tally[row.owner]:
                 del tally[row.owner]
 
@@ -238,7 +251,7 @@ class CoordinatorTable:
         except DecodeError as error:
             raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
         for row in self.rows_in(int(name.removeprefix(_ROWS), 16)):
-            self._index(row, 1)
+            self._add_to_indexes(row)
 
 
 def _dispatch(
@@ -253,7 +266,7 @@ def _dispatch(
         rows.finish(row, command.finish)
         return rows.reply(row)
     rows.abort_if_late(row, now)
-    if kind == "abort" and command.abort.number:
+    if kind == "abort" and command.abort.number:  # the coordinator's number, not a client's
         latest = row.transaction
         is_meant = command.abort.running_attempt in (0, latest.running_attempt)
         if is_meant and latest.number == command.abort.number and latest.state == rows.OPEN:

@@ -2,6 +2,11 @@
 
 The records that it lacks are appended, and the captured state then replaces its own. The state
 keeps the source's ids and indexes, so the source's later commands apply to it unchanged.
+
+    BeginCopy ──► Append and SkipOffsets ──► StageState (in parts) ──► FinishCopy
+
+During a copy, `machine.mirror` has the Raft index of BeginCopy in `copy_index`, and the partition's
+end at that time in `copy_offset`. Otherwise both are 0. A *hole* is a run of removed batches.
 """
 
 from __future__ import annotations
@@ -76,13 +81,7 @@ def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
         state = machine.restored(machine.applied_index, machine.imports.segments(command.sha256))
     except (ValueError, LookupError, AssertionError, struct.error) as error:
         return c.CommandRefused(c.Reason.BAD_REQUEST, f"the state is unreadable: {error}"), ()
-    holes = Holes()
-    for at in range(0, len(command.holes), _HOLE_NUMBERS):
-        hole = Hole(*command.holes[at : at + _HOLE_NUMBERS])
-        # The index no longer has the sizes of the holes that this log had before.
-        covered = machine.holes.within(hole.first_offset, hole.next_offset)
-        covered_bytes = sum(old.stored_bytes for old in covered)
-        holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, covered_bytes)))
+    holes = _holes_of(machine, command)
     is_matching = list(map(_range_of, holes)) == list(map(_range_of, state.holes))
     if not is_matching or state.next_offset != machine.next_offset:
         return c.CommandRefused(c.Reason.BAD_REQUEST, "the state does not match the records"), ()
@@ -106,6 +105,18 @@ def _finish(machine: Partition, command: c.FinishCopy) -> c.Outcome:
     return c.Noted(), (c.Trimmed(machine.first_offset, new_holes),)
 
 
+def _holes_of(machine: Partition, command: c.FinishCopy) -> Holes:
+    """Returns the holes that this log has after the copy."""
+    holes = Holes()
+    for at in range(0, len(command.holes), _HOLE_NUMBERS):
+        hole = Hole(*command.holes[at : at + _HOLE_NUMBERS])
+        # The index no longer has the sizes of the holes that this log had before.
+        covered = machine.holes.within(hole.first_offset, hole.next_offset)
+        covered_bytes = sum(old.stored_bytes for old in covered)
+        holes.add(hole._replace(stored_bytes=max(hole.stored_bytes, covered_bytes)))
+    return holes
+
+
 def _range_of(hole: Hole) -> tuple[int, int]:
     return hole.first_offset, hole.next_offset
 
@@ -127,5 +138,6 @@ def abandon(machine: Partition) -> tuple[c.Effect, ...]:
         for queue in machine.queues:
             queue.trim(end)
         return (c.Trimmed(end),)
-    remove_records(machine, [(first, end, 0)])  # A hole must be followed by a record.
+    # They are removed like aborted records, because a hole must be followed by a record.
+    remove_records(machine, [(first, end, 0)])
     return ()

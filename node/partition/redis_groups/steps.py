@@ -2,6 +2,10 @@
 
 Each command, such as XACK or XGROUP SETID, is a *step*. The group is a queue with a StreamGroup
 attached. reads.py and claims.py apply the reads and the claims, and this module the other steps.
+
+A *pending* entry was delivered but not acknowledged. It is *held* while it serves as the lease on
+its record, and *staged* while an open transaction has acknowledged it. A *postponed* step has no
+effect, and is proposed again. A group `is_shared` if others than Redis clients use its queue.
 """
 
 from __future__ import annotations
@@ -77,9 +81,10 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
         return
     group.is_created = True
     result.count = 1
-    if queue.next_id > 1 and not _is_only_classified(context, step):
+    has_had_rows = queue.next_id > 1  # leases or waiting rows
+    if has_had_rows and not _is_only_classified(context, step):
         return  # Other consumers have been served.
-    if group.last_id is not None:
+    if group.last_id is not None:  # A Redis client has already read or moved the group.
         group.is_shared = False
         return
     if queue.cursor != context.machine.live_offset(step.position):
@@ -94,7 +99,8 @@ def _is_only_classified(context: StepContext, step: pb.GroupStep) -> bool:
     queue = context.queue
     if machine.machine_version < features.CLASSIFIED_GROUPS:
         return False
-    if queue.next_session > 1 or context.group.last_id is not None:
+    has_had_sessions = queue.next_session > 1
+    if has_had_sessions or context.group.last_id is not None:
         return False
     first = min(_position(context, step), queue.cursor)
     return queue.waiting_records == machine.count_records(first, queue.cursor)
@@ -115,17 +121,17 @@ def move_group(context: StepContext, step: pb.GroupStep) -> int:
     passed = queue.seek(position, is_for_group=True)
     # The seek has settled everything below the position. Redo that without the pending entries.
     queue.settled.move(0)
-    done = 0
+    rebuilt_end = 0
     for chunk in pending.chunks(machine.first_offset, position):
         base = chunk.base
         count = min(CHUNK_OFFSETS, position - chunk.base)
         held = chunk.bits & machine.stored_bits(base, count)
         pending.set_held(chunk, chunk.held | held)
-        if done < base:
-            queue.settled.add_run(done, base)
+        if rebuilt_end < base:
+            queue.settled.add_run(rebuilt_end, base)
         queue.settled.add(base, run_bits(0, count) ^ held)
-        done = base + count
-    queue.settled.add_run(done, position)
+        rebuilt_end = base + count
+    queue.settled.add_run(rebuilt_end, position)
     _set_counters(context.group, step)
     return max(0, passed - pending.held)
 
@@ -156,9 +162,9 @@ def _delete_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepRe
 
 def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     pending = context.group.pending
-    held = pending.held
+    held_before = pending.held
     result.count = pending.remove_ids(step.entries.ms, step.entries.seq)
-    context.queue.count_acknowledged(result.count, held - pending.held)
+    context.queue.count_acknowledged(result.count, held_before - pending.held)
 
 
 def _ack_delete(

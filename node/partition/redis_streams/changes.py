@@ -3,6 +3,9 @@
 A change names its writer and has a rising number. The stream keeps each writer's latest result,
 which answers a repeat. An entry is undecided if its id or its idempotence key conflicts with an
 open transaction, because an abort would remove the conflict.
+
+The entry id `ms`-`seq` is held as the number `ms << 64 | seq`. `digests` is an idempotence key, and
+a *place* is an index among the entries of a batch.
 """
 
 from __future__ import annotations
@@ -81,8 +84,8 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     if (repeat := _answer_repeat(machine, change)) is not None:
         return repeat, ()
     ref = append.transaction
-    own = None if ref is None else (ref.producer_id, ref.number)
-    numbering = _number(machine, change.add, append.record_count, own)
+    transaction = None if ref is None else (ref.producer_id, ref.number)
+    numbering = _assign_ids(machine, change.add, append.record_count, transaction)
     table = machine.entries
     ids = numbering.ids
     outcomes = numbering.outcomes
@@ -98,7 +101,10 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         assert isinstance(appended, RecordsAppended), f"{appended} of an append"
         appended.ids = result.id_runs
         if outcomes:
-            appended.skipped = bits_at([n for n, one in enumerate(outcomes) if one], len(outcomes))
+            not_stored = [
+                place for place, outcome in enumerate(outcomes) if outcome != AddOutcome.STORED
+            ]
+            appended.skipped = bits_at(not_stored, len(outcomes))
         old_last_id = table.last_id
         decided_id = table.decided_id
         table.last_id = ids[-1]
@@ -117,7 +123,7 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
     if change.expiry_rules:
         result.expiry_outcomes = _apply_rules(machine, change.expiry_rules, None)
-    return _finish(machine, change, result), effects
+    return _store_result(machine, change, result), effects
 
 
 def change_entries(machine: Partition, data: bytes) -> Outcome:
@@ -157,7 +163,7 @@ def change_entries(machine: Partition, data: bytes) -> Outcome:
             effects = apply_copy(machine, change.copy)
         case kind:
             raise AssertionError(f"no change of entries: {kind}")
-    return _finish(machine, change, result), effects
+    return _store_result(machine, change, result), effects
 
 
 def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
@@ -170,13 +176,15 @@ def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
     return EntriesChanged(latest.result, True) if change.number == latest.number else _SUPERSEDED
 
 
-def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) -> Reply:
+def _store_result(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) -> Reply:
     latest = LatestChange(change.number, machine.applied_index, result.SerializeToString())
     machine.entries.note_change(change.writer, latest)
     return EntriesChanged(latest.result)
 
 
-def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None) -> _Numbering:
+def _assign_ids(
+    machine: Partition, add: pb.EntryAdditions, count: int, own: Key | None
+) -> _Numbering:
     """Gives each entry of a batch its id, or the reason why it is not stored. `own` is the batch's
     transaction."""
     last_id = machine.entries.last_id
@@ -187,10 +195,10 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
     ids: list[int] = []
     numbering = _Numbering(ids)
     outcomes = bytearray()
-    operands = add.operands
+    operands = add.operands  # the digests or the id of each entry whose mode has one, concatenated
     operand_at = 0
     others = OtherTransactions(machine, own)
-    for mode in add.modes or bytes(count):
+    for mode in add.modes or bytes(count):  # A zero byte is IdMode.AUTOMATIC.
         entry_id = automatic_id(last_id, now_ms)
         highest_id = ID_MAX  # the highest id that the entry would accept
         digests = b""
@@ -198,7 +206,9 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
             digests = operands[operand_at : operand_at + 2 * DIGEST_BYTES]
             operand_at += 2 * DIGEST_BYTES
             place = numbering.remembered.get(digests)
-            original = _known(machine, digests) if place is None else Remembered(ids[place], 0)
+            original = (
+                _find_remembered(machine, digests) if place is None else Remembered(ids[place], 0)
+            )
             if original:
                 if others.hold(original.offset):
                     outcomes.append(AddOutcome.UNDECIDED)
@@ -209,11 +219,15 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
         elif mode:  # The client has given the id, or its milliseconds.
             entry_id = unpack_id(operands[operand_at : operand_at + ID_BYTES])
             operand_at += ID_BYTES
-            highest_id = entry_id | SEQUENCE_MAX if mode == IdMode.NEXT_SEQUENCE else entry_id
-            if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
-                entry_id = last_id + 1
+            highest_id = entry_id
+            if mode == IdMode.NEXT_SEQUENCE:  # "<ms>-*"
+                highest_id = entry_id | SEQUENCE_MAX
+                is_same_ms = entry_id >> 64 == (last_id + 1) >> 64
+                if is_same_ms:
+                    entry_id = last_id + 1
         if last_id == ID_MAX or entry_id <= last_id:
-            if not ids and highest_id > others.taken_id:
+            fits_after_aborts = not ids and highest_id > others.taken_id
+            if fits_after_aborts:
                 outcomes.append(AddOutcome.UNDECIDED)
             else:
                 outcomes.append(AddOutcome.EXHAUSTED if last_id == ID_MAX else AddOutcome.TOO_SMALL)
@@ -227,7 +241,7 @@ def _number(machine: Partition, add: pb.EntryAdditions, count: int, own: Key | N
     return numbering
 
 
-def _known(machine: Partition, digests: bytes) -> Remembered | None:
+def _find_remembered(machine: Partition, digests: bytes) -> Remembered | None:
     """Returns a remembered message. Older versions also remember the aborted ones."""
     known = machine.idempotence.find(digests, machine.log_time_ms)
     if known is None or known.offset < 0 or undoes_aborts(machine):
@@ -248,6 +262,7 @@ def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tu
 def _set_expiry(
     machine: Partition, change: pb.EntryChange, result: pb.EntryResult
 ) -> CommandRefused | None:
+    """Applies the change's expiry rules, within a transaction if it names one."""
     within = change.set_expiry
     own = None
     ref = TransactionRef(within.producer_id, within.number, within.started_ms, within.name)
@@ -283,6 +298,8 @@ def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | 
 
 
 def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
+    """Applies XSETID. The leader has looked up `top_id`, that of the last stored entry, when the
+    partition ended at `wanted.next_offset`."""
     table = machine.entries
     entry_id = unpack_id(wanted.id)
     has_grown = machine.next_offset != wanted.next_offset
@@ -301,11 +318,12 @@ def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
 
 
 def _remember(machine: Partition, wanted: pb.IdempotentEntry) -> pb.EntryFailure:
+    """Gives a stored entry an idempotence key, unless another entry has that key."""
     entry_id = unpack_id(wanted.id)
     offset = wanted.offset
     if not 0 <= offset < machine.stable_offset or machine.live_offset(offset) != offset:
         return pb.ENTRY_FAILURE_NO_ENTRY
-    if (known := _known(machine, wanted.digests)) is None:
+    if (known := _find_remembered(machine, wanted.digests)) is None:
         machine.idempotence.remember(wanted.digests, Remembered(entry_id, machine.log_time_ms))
     elif known.entry_id != entry_id:
         return pb.ENTRY_FAILURE_OTHER_ENTRY
