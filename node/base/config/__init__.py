@@ -1,4 +1,8 @@
-"""Builds the checked configuration of a node and of each of its workers."""
+"""Builds the checked configuration of a node and of each of its workers.
+
+A worker is one of a node's processes. Worker 0 uses the node's configuration as it is. Each further
+worker is a cluster member with an id, a directory and some ports of its own.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ __all__ = [
 ]
 
 WORKERS_DIRECTORY = "workers"
+# Each of these settings names the first of a range of ports, to which a worker adds its number.
 _PORT_RANGES = ("kafka_listen", "kafka_advertise", "worker_listen", "worker_advertise")
 _NAMED_PORT_RANGES = ("kafka_extra_listen", "kafka_extra_advertise")
 _PORT_MAX = 65_535
@@ -73,14 +78,21 @@ class NodeConfig(Settings):
             endpoint = getattr(self, f"{name}_listen")
             if endpoint and not getattr(self, f"{name}_advertise"):
                 set_field(self, f"{name}_advertise", self._without_wildcard(endpoint))
-        extra = {name: self._without_wildcard(at) for name, at in self.kafka_extra_listen.items()}
+        extra = {
+            name: self._without_wildcard(address)
+            for name, address in self.kafka_extra_listen.items()
+        }
         set_field(self, "kafka_extra_advertise", {**extra, **self.kafka_extra_advertise})
         check(self)
         _check_workers(self)
 
     def _without_wildcard(self, endpoint: str) -> str:
+        """Replaces a host such as 0.0.0.0, which clients cannot dial, with that of `advertise`."""
         host, _, port = endpoint.rpartition(":")
-        return f"{self.advertise.rpartition(':')[0]}:{port}" if host in WILDCARD_HOSTS else endpoint
+        if host not in WILDCARD_HOSTS:
+            return endpoint
+        advertised_host, _, _ = self.advertise.rpartition(":")
+        return f"{advertised_host}:{port}"
 
     @property
     def machine_id(self) -> int:
@@ -128,13 +140,16 @@ def _port_after(name: str, endpoint: str, worker: int) -> str:
     """Returns a worker's own address in the range of ports that starts at the setting `name`."""
     if not endpoint:
         return ""
-    if (port := port_of(endpoint) + worker) > _PORT_MAX:
+    port = port_of(endpoint) + worker
+    if port > _PORT_MAX:
         raise ConfigError(name, f"worker {worker} would need port {port}")
-    return f"{endpoint.rpartition(':')[0]}:{port}"
+    host, _, _ = endpoint.rpartition(":")
+    return f"{host}:{port}"
 
 
 def _check_workers(config: NodeConfig) -> None:
-    if config.worker:
+    """Raises ConfigError unless every worker can get a valid id and ports of its own."""
+    if config.worker:  # It was derived by `for_worker`, which would otherwise recurse.
         return
     if config.workers > 1 and config.node_id >= WORKER_ID_STEP:
         raise ConfigError("workers", f"more than one needs a node_id below {WORKER_ID_STEP}")

@@ -3,6 +3,9 @@
 The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A record's *place* is
 its offset relative to the start of its batch. It equals the record's index unless the batch has
 gaps, in which case `offset_deltas` lists the places (see sparse.py).
+
+Functions that return Steps are generators. They yield the cost of their work, so that the caller
+can pause between steps.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ RECORD_OVERHEAD_BYTES = 16
 # This limits a request without a partition. Routing a record and reporting it cost 2 µs each.
 SPLIT_RECORDS_MAX = 10_000
 _STEP_RECORDS = 256
+_BATCH_OVERHEAD_BYTES = 64  # This bounds a batch's own fields, apart from the producer's state.
 
 _T = TypeVar("_T")
 
@@ -62,6 +66,7 @@ def batch_of(records: Sequence[bytes]) -> bytes:
     """Returns the plain batch of these serialized records."""
     batch = wire.OpaqueRecordBatch(record_count=len(records))
     if records and min(map(len, records)) >= JOINED_BYTES_MIN:
+        # Large records are framed by hand and copied once. Protobuf would copy them repeatedly.
         parts: list[bytes] = []
         for record in records:
             parts += field_head(wire.OpaqueRecordList.RECORDS_FIELD_NUMBER, len(record)), record
@@ -97,27 +102,27 @@ def split_by_partition(
             " are allowed, because a partition is sought for each: send smaller batches, or choose"
             " the partition",
         )
-    places: dict[int, list[int]] = {}
+    places_by_partition: dict[int, list[int]] = {}
     for place, record in enumerate(opened.records.records):
-        if place % _STEP_RECORDS == 1:
+        if place % _STEP_RECORDS == 1:  # Not at 0, so that a single record needs no pause.
             yield _STEP_RECORDS
         try:
             fields = wire.MergedRecords.FromString(record)
         except DecodeError as error:
             raise BatchRefused(Reason.MALFORMED_BATCH, f"record {place}: {error}") from error
-        dedup_ids = fields.dedup_id
+        dedup_ids = fields.dedup_id  # If the field occurs repeatedly, the last one counts.
         if fields.HasField("key"):
             partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
         elif dedup_ids:
             partition = partition_of_slot(zlib.crc32(dedup_ids[-1].encode()) % hash_slots)
         else:
             partition = keyless_partition
-        places.setdefault(partition, []).append(place)
-    if len(places) <= 1:
-        only_partition = next(iter(places), keyless_partition)
+        places_by_partition.setdefault(partition, []).append(place)
+    if len(places_by_partition) <= 1:
+        only_partition = next(iter(places_by_partition), keyless_partition)
         return [PartitionShare(only_partition, batch, range(opened.record_count))]
     shares = []
-    for partition, share_places in sorted(places.items()):
+    for partition, share_places in sorted(places_by_partition.items()):
         yield len(share_places)
         shares.append(PartitionShare(partition, select_records(opened, share_places), share_places))
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
@@ -162,6 +167,7 @@ class BatchCutter:
         is_contiguous = places[-1] - places[0] < len(places)
         if is_contiguous:
             return select_records(opened, places)
+        # The selection leaves gaps in a batch that had none, so it must list its places.
         selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
         selected.offset_deltas.extend(place - places[0] for place in places)
         return selected.SerializeToString()
@@ -185,31 +191,32 @@ def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece
     records = opened.records.records
     indexes = _indexes(opened, first, last)
     places = opened.offset_deltas or range(len(records))
-    overhead = len(opened.producer_state) + 64
+    overhead = len(opened.producer_state) + _BATCH_OVERHEAD_BYTES
 
     def piece(begin: int, end: int) -> Piece:
         return Piece(places[begin], places[end - 1], select_records(opened, range(begin, end)))
 
-    found: list[Piece] = []
+    finished: list[Piece] = []
+    # The piece that is being filled begins at the index `start`, and has `size` bytes so far.
     start = indexes.start
     size = overhead
     for index in indexes:
         record_bytes = len(records[index]) + RECORD_OVERHEAD_BYTES
-        if overhead + record_bytes > bytes_max:
+        if overhead + record_bytes > bytes_max:  # The record does not even fit alone.
             if start < index:
-                found.append(piece(start, index))
-            found.append(Piece(places[index], places[index], None))
+                finished.append(piece(start, index))
+            finished.append(Piece(places[index], places[index], None))
             start = index + 1
             size = overhead
-        elif size + record_bytes > bytes_max:
-            found.append(piece(start, index))
+        elif size + record_bytes > bytes_max:  # The record begins the next piece.
+            finished.append(piece(start, index))
             start = index
             size = overhead + record_bytes
         else:
             size += record_bytes
     if start < indexes.stop:
-        found.append(piece(start, indexes.stop))
-    return found
+        finished.append(piece(start, indexes.stop))
+    return finished
 
 
 def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | None:
@@ -218,7 +225,8 @@ def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | N
     opened = open_batch(batch)
     for index, record in enumerate(opened.records.records):
         fields = records_pb2.Record.FromString(record)
-        if (fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms) >= time_ms:
+        created_ms = fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms
+        if created_ms >= time_ms:
             return opened.offset_deltas[index] if opened.offset_deltas else index
     return None
 
@@ -253,27 +261,27 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
         raise BatchRefused(Reason.MALFORMED_BATCH, text)
 
 
-def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
-    """Returns a batch of these records, with their key hashes and with deltas from 0."""
+def select_records(opened: wire.OpaqueRecordBatch, indexes: Sequence[int]) -> bytes:
+    """Returns a batch of the records at these indexes. Its places count from the first of them."""
     selected = wire.OpaqueRecordBatch(
         format=opened.format,
-        record_count=len(places),
+        record_count=len(indexes),
         features=opened.features,
         producer_state=opened.producer_state,
     )
-    selected.records.records.extend(_at(opened.records.records, places))
+    selected.records.records.extend(_at(opened.records.records, indexes))
     if opened.key_hashes:
-        selected.key_hashes.extend(_at(opened.key_hashes, places))
+        selected.key_hashes.extend(_at(opened.key_hashes, indexes))
     deltas = opened.offset_deltas
     if deltas:
-        base = deltas[places[0]]
-        has_gaps = deltas[places[-1]] - base >= len(places)
+        base = deltas[indexes[0]]
+        has_gaps = deltas[indexes[-1]] - base >= len(indexes)
         if has_gaps:
-            selected.offset_deltas.extend(deltas[place] - base for place in places)
+            selected.offset_deltas.extend(deltas[index] - base for index in indexes)
     return selected.SerializeToString()
 
 
-def _at(column: Sequence[_T], places: Sequence[int]) -> Sequence[_T]:
-    if isinstance(places, range):
-        return column[places.start : places.stop : places.step]
-    return [column[place] for place in places]
+def _at(column: Sequence[_T], indexes: Sequence[int]) -> Sequence[_T]:
+    if isinstance(indexes, range):
+        return column[indexes.start : indexes.stop : indexes.step]
+    return [column[index] for index in indexes]

@@ -1,7 +1,12 @@
 """Implements both ends of the streaming RPCs that nodes forward to each other.
 
 All streams between two nodes share a connection (cluster/multiplexer.py). Clients are served over
-gRPC instead (protocols/grpc).
+gRPC instead (protocols/grpc). PeerChannel and PeerStream are the calling end, and PeerServices and
+PeerCall the serving end.
+
+Each message of a stream has a kind. The caller sends _METHOD, then each _REQUEST, and may end with
+_NO_MORE_REQUESTS. The server sends each _RESPONSE, and ends with _NO_MORE_RESPONSES or _FAILED. A
+failure carries a gRPC status, so that a caller handles it like that of any other channel.
 """
 
 from __future__ import annotations
@@ -26,15 +31,17 @@ NodeChannels = Callable[[int], Channel]  # by node id
 # This limits the streams of all other nodes, which open them to forward produce requests and Reads.
 STREAMS_MAX = 10_000
 
-# These are the kinds of messages from the caller, and from the server.
+# The kinds of messages from the caller.
 _METHOD = 0
 _REQUEST = 1
 _NO_MORE_REQUESTS = 2
+# The kinds of messages from the server.
 _RESPONSE = 3
 _NO_MORE_RESPONSES = 4
 _FAILED = 5
-_DETAILS = "grpc-status-details-bin"
-_CODES = {code.value[0]: code for code in grpc.StatusCode}
+
+_DETAILS = "grpc-status-details-bin"  # The trailer that holds a serialized Status.
+_CODES = {code.value[0]: code for code in grpc.StatusCode}  # A value is a number and a name.
 
 
 class SharedChannels:
@@ -62,7 +69,7 @@ class PeerChannel:
     def __init__(self, transport: TcpTransport, node_id: int) -> None:
         self.transport = transport
         self.node_id = node_id
-        self.streams: dict[PeerStream[Any, Any], None] = {}
+        self.streams: dict[PeerStream[Any, Any], None] = {}  # An ordered set of those not ended.
 
     @property
     def endpoint(self) -> str:
@@ -98,9 +105,9 @@ class PeerStream(Generic[Q, R]):
         channel.streams[self] = None
         self._channel = channel
         self._method = method
-        self._request = request  # of a server stream
-        self._shared: SharedStream | None = None
-        self._opening = asyncio.Lock()
+        self._request = request  # The only request of a server stream. None if it is bidirectional.
+        self._shared: SharedStream | None = None  # None until the stream has been opened.
+        self._opening = asyncio.Lock()  # The reader and the writer may both try to open it.
         self._cancelled = False
 
     def __aiter__(self) -> Self:
@@ -161,6 +168,7 @@ class PeerStream(Generic[Q, R]):
             self._shared.close()
 
     def _broken(self, why: str) -> CallFailed:
+        """Ends the stream, and returns the error to raise."""
         self._end()
         if self._cancelled:
             return CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled")
@@ -178,7 +186,8 @@ class PeerServices:
     async def __call__(self, stream: SharedStream) -> None:
         self._streams_now += 1
         try:
-            stream.send(*await self._served(stream))
+            kind, data = await self._serve_to_end(stream)
+            stream.send(kind, data)
             await stream.drained()  # so that closing drops nothing
         except ConnectionError:
             pass  # the caller is gone
@@ -186,7 +195,7 @@ class PeerServices:
             self._streams_now -= 1
             stream.close()
 
-    async def _served(self, stream: SharedStream) -> tuple[int, bytes]:
+    async def _serve_to_end(self, stream: SharedStream) -> tuple[int, bytes]:
         """Returns the kind and the data of the stream's last message. Raises ConnectionError."""
         try:
             await self._serve(stream)
@@ -215,7 +224,7 @@ class PeerServices:
                 async for response in responses:
                     await call.write(response)
                     del response  # a stream that is idle would keep it
-            break
+            break  # A server stream has only one request.
 
 
 class PeerCall:

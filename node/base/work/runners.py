@@ -21,14 +21,14 @@ T = TypeVar("T")
 # that ordinary messages never wait for costly ones.
 _QUICK_US = 500
 _QUICK_WHEN_EXHAUSTED_US = 50
-# Longer work is charged this many times, which leaves it 2 ms of an iteration. Another client's
-# publish takes about ten iterations, and waits for the routing work of each.
+# Longer work is charged this multiple of its cost, which leaves it 2 ms of an iteration. More would
+# delay other clients, because a publish takes about ten iterations and waits for the work in each.
 _WEIGHT = 5
 # Charging schedules a callback, so cheap turns are added up first.
 _CHARGED_S_MIN = 0.002
 _PACE_US = 4_000  # WorkPace pauses after this much work.
 BACKGROUND_PAUSE_S = 0.003  # This leaves almost half of the time to requests.
-_PAUSES_MAX = 50
+_PAUSES_MAX = 50  # `count_item` pauses at most this often for one list of items.
 _ITEMS_PER_PAUSE_MIN = 8
 
 
@@ -76,16 +76,18 @@ class PacedWork:
 class InputTurns(WorkBudget):
     """Bounds the time that the input of all connections takes in one iteration of the event loop.
 
-    The time is measured, not estimated. Without a clock, as in simulations, nothing has to wait.
+    The time is measured, not estimated. The default clock, `float`, always returns 0, so that
+    nothing has to wait in simulations.
     """
 
     def __init__(self, clock: Callable[[], float] = float) -> None:
         super().__init__()
         self._clock = clock
-        self._uncharged_s = 0.0
-        self._unfinished: deque[Steps[None]] = deque()
+        self._uncharged_s = 0.0  # Measured time that has not been charged to the budget yet.
+        self._unfinished: deque[Steps[None]] = deque()  # Only the first of these makes progress.
 
     def run(self, work: Callable[[], T]) -> T:
+        """Calls a function now, even if the budget is exhausted, and charges its time."""
         began = self._clock()
         try:
             return work()
@@ -102,7 +104,7 @@ class InputTurns(WorkBudget):
             self.defer(lambda: self.start(steps))
         elif self._step(steps):
             self._unfinished.append(steps)
-            if len(self._unfinished) == 1:
+            if len(self._unfinished) == 1:  # Otherwise `_continue` is running or deferred already.
                 self._continue()
 
     async def finish(self, steps: Steps[T]) -> T:
@@ -144,7 +146,8 @@ class WorkPace:
     async def count_item(self, total: int) -> None:
         """Pauses after every few of `total` items, but rarely enough for work with a deadline.
 
-        Merely yielding would delay a request in each of the iterations that it takes.
+        It sleeps instead of merely yielding. A request takes several iterations of the event loop,
+        and would otherwise wait for a share of this work in each.
         """
         self._items += 1
         if self._items >= max(_ITEMS_PER_PAUSE_MIN, total / _PAUSES_MAX):
@@ -176,7 +179,7 @@ class PacedItems(AsyncIterator[T]):
         self._per_turn = per_turn
 
     async def __anext__(self) -> T:
-        for number, item in self._numbered:
+        for number, item in self._numbered:  # This takes only the next item, if there is one.
             if number % self._per_turn == 0:
                 await asyncio.sleep(0)
             return item

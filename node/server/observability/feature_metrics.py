@@ -41,23 +41,27 @@ def mirror_metrics(catalog: TopicCatalog, board: ProgressBoard) -> Iterator[Metr
         "mirror",
         "state",
     )
-    here = [(row, board.here(row.number).mirror) for row in rows if row.phase not in _IDLE_PHASES]
+    # Each active mirror, with the progress of the parts that this node copies.
+    active = [(row, board.here(row.number).mirror) for row in rows if row.phase not in _IDLE_PHASES]
     yield gauge(
         "mirror_lag_records",
         "Records of the source that are missing in the parts that this node copies.",
-        {row.name: shown.lag_records for row, shown in here},
+        {row.name: progress.lag_records for row, progress in active},
         "mirror",
     )
     yield gauge(
         "mirror_lag_seconds",
         "Age of the oldest change that may be missing in the parts that this node copies.",
-        {row.name: shown.lag_ms / 1000 for row, shown in here},
+        {row.name: progress.lag_ms / 1000 for row, progress in active},
         "mirror",
     )
     yield gauge(
         "mirror_stopped",
         "1 while this node knows of a problem that stops a mirror or a part of it, else 0.",
-        {row.name: bool(one.problems or catalog.row_problems(row.number, 1)) for row, one in here},
+        {
+            row.name: bool(progress.problems or catalog.row_problems(row.number, 1))
+            for row, progress in active
+        },
         "mirror",
     )
 
@@ -86,7 +90,19 @@ def tiering_metrics(status: TieringStatus) -> Iterator[Metric]:
 
 
 def transfer_metrics(transfers: Transfers) -> Iterator[Metric]:
-    sums = {kind.value: transfers.progress(kind) for kind in TransferKind}
+    partitions: dict[str, float] = {}
+    remaining_bytes: dict[str, float] = {}
+    remaining_s: dict[str, float] = {}
+    for kind in TransferKind:
+        progress = transfers.progress(kind)
+        if progress:
+            partitions[kind.value] = progress.running + progress.waiting
+            remaining_bytes[kind.value] = progress.total_bytes - progress.done_bytes
+            remaining_s[kind.value] = progress.remaining_s or 0
+        else:
+            partitions[kind.value] = 0
+            remaining_bytes[kind.value] = 0
+            remaining_s[kind.value] = 0
     yield gauge(
         "transfer_rate_limit_bytes",
         "Bytes per second that this node allows its catch-ups and uploads. 0 means no limit.",
@@ -101,19 +117,19 @@ def transfer_metrics(transfers: Transfers) -> Iterator[Metric]:
     yield gauge(
         "transfer_partitions",
         "Partitions on this node whose transfer is running or waits for its turn.",
-        {kind: one.running + one.waiting if one else 0 for kind, one in sums.items()},
+        partitions,
         "kind",
     )
     yield gauge(
         "transfer_remaining_bytes",
         "Bytes that these transfers have still to copy.",
-        {kind: one.total_bytes - one.done_bytes if one else 0 for kind, one in sums.items()},
+        remaining_bytes,
         "kind",
     )
     yield gauge(
         "transfer_remaining_seconds",
         "Time that these transfers still need at their present rate. 0 if none is known.",
-        {kind: one.remaining_s or 0 if one else 0 for kind, one in sums.items()},
+        remaining_s,
         "kind",
     )
 

@@ -111,14 +111,20 @@ Labels = tuple[str, ...]  # the topic, the subscription, and perhaps a cause
 
 
 class SubscriptionSums:
-    """Sums the figures of each subscription over the partitions that this node leads."""
+    """Sums the figures of each subscription over the partitions that this node leads.
+
+    An instance serves one scrape. For each partition, the caller reads the subscriptions that
+    `rows_to_read` selects and passes them to `add`. It then calls `sum_up`, and last `families`.
+    Methods that return Steps yield their cost, so that the caller can pause between steps.
+    """
 
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
+        # The results, by metric name and labels.
         self._series = {name: defaultdict[Labels, float](int) for name in _GAUGES | _CAUSE_GAUGES}
-        self._readings = defaultdict[Labels, list[SubscriptionReading]](list)
-        self._members: dict[Labels, int] = {}
-        self._passive_topics: set[str] = set()
+        self._readings = defaultdict[Labels, list[SubscriptionReading]](list)  # one per partition
+        self._members: dict[Labels, int] = {}  # The size of each Kafka group, by topic and group.
+        self._passive_topics: set[str] = set()  # Read-only topics and copies, without consumers.
         self._places = 0  # How many places have been examined.
         self._is_complete = True  # False once PLACES_MAX is exceeded.
 
@@ -130,7 +136,8 @@ class SubscriptionSums:
             self._places += len(rows)
             return rows
         self._is_complete = False
-        if machine.first_offset == machine.next_offset or self._places >= EXAMINED_PLACES_MAX:
+        is_empty = machine.first_offset == machine.next_offset
+        if is_empty or self._places >= EXAMINED_PLACES_MAX:
             return []
         self._places += len(rows)
         unsettled = []
@@ -143,13 +150,13 @@ class SubscriptionSums:
 
     async def add_members(self, local: LocalReplica) -> None:
         """Counts the members of the Kafka groups that an internal partition led here holds."""
-        groups = self._catalog.internal_topic(GROUPS_TOPIC)
-        if not (local.store.leader_term and groups and groups.number == local.topic):
+        groups_topic = self._catalog.internal_topic(GROUPS_TOPIC)
+        if not (local.store.leader_term and groups_topic and groups_topic.number == local.topic):
             return
-        async for key, readers in PacedItems(local_readers(local), _GROUPS_PER_TURN):
-            for topic, ids in readers.items():
+        async for group_key, readers in PacedItems(local_readers(local), _GROUPS_PER_TURN):
+            for topic, member_ids in readers.items():
                 if len(self._members) < GROUPS_SHOWN_MAX:
-                    self._members[topic, key] = len(ids)
+                    self._members[topic, group_key] = len(member_ids)
 
     def add(self, name: str, topic: Topic, readings: Sequence[SubscriptionReading]) -> None:
         """Adds the subscriptions of one partition. `name` is that of the topic, or OTHERS."""
@@ -162,7 +169,8 @@ class SubscriptionSums:
         """Chooses the subscriptions to show and computes the series, after the last `add`."""
         scores = {}
         for labels, readings in self._readings.items():
-            if labels[0] != OTHERS:
+            topic, _ = labels
+            if topic != OTHERS:
                 scores[labels] = self._scores(labels, readings, now_ms)
                 yield READ_US
         shown = yield from most_notable(scores, SUBSCRIPTIONS_SHOWN_MAX)
@@ -177,7 +185,10 @@ class SubscriptionSums:
     def _scores(
         self, labels: Labels, readings: list[SubscriptionReading], now_ms: int
     ) -> tuple[int, ...]:
-        """Returns a subscription's scores for `most_notable`. Every alert's condition has one."""
+        """Returns a subscription's scores, each of which `most_notable` ranks separately.
+
+        Every alert's condition has a score, so that the worst cases of each get their own series.
+        """
         backlog = 0
         age_ms = 0
         waiting_dead_letters = 0
@@ -195,11 +206,15 @@ class SubscriptionSums:
             for _, at_ms in balance.totals.values():
                 removed_at_ms = max(removed_at_ms, at_ms)
         is_unattended = backlog > 0 and not is_consumed
-        is_stuck = is_unattended and not self._waits_on_purpose(labels[0], readings[0].row, age_ms)
+        topic, _ = labels
+        is_stuck = is_unattended and not self._waits_on_purpose(topic, readings[0].row, age_ms)
+        stuck_backlog = backlog if is_stuck else 0
+        stuck_age_ms = age_ms if is_stuck else 0
+        attended_age_ms = 0 if is_unattended else age_ms
         return (
-            backlog if is_stuck else 0,
-            age_ms if is_stuck else 0,
-            0 if is_unattended else age_ms,
+            stuck_backlog,
+            stuck_age_ms,
+            attended_age_ms,
             backlog,
             waiting_dead_letters,
             unaccounted,
@@ -220,7 +235,8 @@ class SubscriptionSums:
     def _add_settings(self, labels: Labels, row: Subscription) -> None:
         if (delay_ms := self._delay_ms(row)) is not None:
             self._series["delay_seconds"][labels] = delay_ms / 1000
-        if labels[0] in self._passive_topics:
+        topic, _ = labels
+        if topic in self._passive_topics:
             self._series["passive"][labels] = 1
 
     def _add_reading(self, labels: Labels, reading: SubscriptionReading, now_ms: int) -> None:

@@ -1,7 +1,11 @@
 """Runs the workers of one node: starts them, restarts them, retires them and stops them.
 
+A worker is a process that is a cluster member of its own, with its own data directory. Worker 0
+represents the node, and reports the *roster*: which of the node's workers the catalog lists as
+members, and which it has removed.
+
 The supervisor stores nothing and is no member of the cluster. It acts on the directories that it
-finds and on the roster that worker 0 reads from the catalog, so it can be killed at any moment.
+finds and on the roster, so it can be killed at any moment.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+# All workers listen on these ports together. Kafka's clients need a separate port for each.
 _SHARED_PORTS = (
     "listen",
     "http_listen",
@@ -66,16 +71,16 @@ class Supervisor:
 
     def __init__(self, config: NodeConfig, lock: int) -> None:
         self._config = config
-        self._lock = lock
-        self._slots: dict[int, Slot] = {}
+        self._lock = lock  # The descriptor that locks the data directory. Workers inherit it.
+        self._slots: dict[int, Slot] = {}  # by worker number
         self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
         self._worker_tasks = TaskGroup("workers", on_failure=self._task_failed)
         self._changed = asyncio.Event()  # This is replaced whenever it has been set.
-        self._ended_counters: list[Metric] = []
-        self._error: startup.StartupError | None = None
-        self._is_stopping = False
-        self._is_signalled = False
-        self._is_ready = False
+        self._ended_counters: list[Metric] = []  # The totals of processes that have ended.
+        self._error: startup.StartupError | None = None  # `run` raises this in the end.
+        self._is_stopping = False  # Once it is set, no worker is restarted.
+        self._is_signalled = False  # Once it is set, another signal kills the workers.
+        self._is_ready = False  # The readiness of the whole node.
         self._is_held_back = False  # The cluster's machine version does not admit workers.
 
     async def run(self, resources: contextlib.AsyncExitStack) -> int:
@@ -111,6 +116,7 @@ class Supervisor:
         peer_port = ports.PeerPort(self._deliver_peer, self._tasks)
         for listener in await _bind(config, "peer_listen", peer_port.listen) or ():
             resources.enter_context(listener)
+        # The workers bind the remaining ports. Reserving them keeps other programs off meanwhile.
         reserved = [(config, setting) for setting in _SHARED_PORTS]
         # gRPC sets SO_REUSEPORT on all ports of a server or on none.
         reserved += [(config.for_worker(k), "worker_listen") for k in range(config.workers)]
@@ -143,15 +149,17 @@ class Supervisor:
         while not self._is_stopping:
             started_at = loop.time()
             failure = await self._run_once(slot)
-            if worker and isinstance(failure, startup.WrongDataFolder):
+            if worker != 0 and isinstance(failure, startup.WrongDataFolder):
+                # The worker may have been removed. Give worker 0 the time to confirm that.
                 await self._until(lambda: self._roster is not None)
                 await self._until(lambda: self._has_left(slot), _REMOVAL_CONFIRMED_WITHIN_S)
+            is_fatal = failure.exit_code != startup.EXIT_FAILED  # A restart would not help.
             if self._has_left(slot):
                 await self._dispose(slot)
-                if slot.is_retiring:
+                if slot.is_retiring:  # Any other worker starts again, with an empty directory.
                     del self._slots[worker]
                     return
-            elif self._is_stopping or failure.exit_code != startup.EXIT_FAILED:
+            elif self._is_stopping or is_fatal:
                 self._stop(failure)
                 return
             else:
@@ -180,10 +188,13 @@ class Supervisor:
         return startup.StartupError(f"worker {slot.config.worker} {how}")
 
     def _has_left(self, slot: Slot) -> bool:
-        """Returns whether the worker's data is of no more use to the cluster of worker 0."""
+        """Returns whether the worker's data is of no more use to the cluster of worker 0.
+
+        Stops the node if that data belongs to an unknown cluster.
+        """
         worker = slot.config.worker
         roster = self._roster
-        if not worker or roster is None:
+        if worker == 0 or roster is None:
             return False
         try:
             identity = read_identity(slot.config.data_dir)
@@ -233,6 +244,13 @@ class Supervisor:
         roster = self._roster
         if roster is not None and not self._is_stopping:
             self._follow(roster)
+        self._release_workers(roster)
+        self._update_readiness()
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()  # This wakes the callers of `_until`.
+
+    def _release_workers(self, roster: Roster | None) -> None:
+        """Lets started processes begin their work, which they wait to be assigned."""
         may_join = roster is not None and roster.admits_workers
         for worker, slot in self._slots.items():
             if slot.process is None:
@@ -240,17 +258,18 @@ class Supervisor:
             # A new worker must wait until the cluster admits workers.
             if worker == 0 or may_join or slot.config.data_dir.exists():
                 slot.process.assign()
+
+    def _update_readiness(self) -> None:
+        """Decides whether the node is ready, and tells all workers."""
         # Workers that cannot join yet must not hold up the rolling upgrade that they wait for.
         needed = (
             slot
             for worker, slot in self._slots.items()
-            if not slot.is_retiring and not (worker and self._is_held_back)
+            if not slot.is_retiring and (worker == 0 or not self._is_held_back)
         )
         self._is_ready = not self._is_stopping and all(slot.is_ready for slot in needed)
         for process in self._processes():
             process.send(NodeReadiness(self._is_ready))
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
 
     def _follow(self, roster: Roster) -> None:
         """Starts the workers that the catalog lists, and stops those that have left."""
@@ -269,6 +288,7 @@ class Supervisor:
                 slot.process.signal(signal.SIGTERM)
 
     async def _watch(self) -> None:
+        """Kills the workers that have stopped reporting, so that they are restarted."""
         async for _ in every(TICK_S):
             reap_orphans({process.pid for process in self._processes()})
             for worker, slot in self._slots.items():

@@ -1,4 +1,9 @@
-"""Runs a node's services in a worker process, and keeps the supervisor informed."""
+"""Runs a node's services in a worker process, and keeps the supervisor informed.
+
+Each worker is a cluster member, whose id is the node's id plus WORKER_ID_STEP times its number. It
+sends its status periodically and its metrics on request. Worker 0 adds the *roster*, which tells
+the supervisor which of the node's workers the cluster still has as members.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,8 @@ async def work(end: socket.socket) -> int:
         log_format=config.log_format,
         log_level=config.log_level,
     )
-    # Until there is a catalog, texts can only be about the workers of this node.
+    # Log lines and errors show a member id as a node and a worker. Until there is a catalog, only
+    # the members of this node can be resolved.
     node_id = config.machine_id
     worker_names.resolve_with(
         lambda member: node_id if member % WORKER_ID_STEP == node_id else member
@@ -54,7 +60,8 @@ async def work(end: socket.socket) -> int:
         try:
             return await server.run(config, link)
         except startup.StartupError as error:
-            channel.send(Failure(type(error)(worker_names.name_workers(str(error)))))
+            message = worker_names.name_workers(str(error))
+            channel.send(Failure(type(error)(message)))  # The type determines the exit code.
             return error.exit_code
         finally:
             link.close()
@@ -62,7 +69,7 @@ async def work(end: socket.socket) -> int:
 
 
 class _SupervisorLink:
-    """Implements `server.Supervision`."""
+    """A worker's end of its connection to the supervisor. Implements `server.Supervision`."""
 
     def __init__(self, channel: Channel, assignment: Assignment, tasks: TaskGroup) -> None:
         self.is_retiring = assignment.is_retiring
@@ -71,8 +78,8 @@ class _SupervisorLink:
         self._config = assignment.config
         self._tasks = tasks
         self._node: server.Node | None = None
-        self._is_node_ready = False
-        self._is_catalog_current = False
+        self._is_node_ready = False  # The supervisor's verdict on all workers together.
+        self._is_catalog_current = False  # Only worker 0 sets this, in `_refresh`.
         self._refreshing: asyncio.Task[None] | None = None
         self._peers = socket.socket(fileno=assignment.peers_descriptor)
         self._peers.setblocking(False)
@@ -81,6 +88,7 @@ class _SupervisorLink:
         tasks.start(self._report(), name="report")
 
     def attach(self, node: server.Node | None) -> None:
+        """Sets the Node to report on. It changes when the worker restarts within its process."""
         self._node = node
         self._is_catalog_current = False
         if self._refreshing is not None:
@@ -90,9 +98,10 @@ class _SupervisorLink:
         return self._is_node_ready
 
     async def await_catalog(self, node: server.Node) -> None:
+        """Waits until the catalog lists this worker. Worker 0 only starts to refresh its copy."""
         broker = node.broker
         assert broker is not None
-        if not self._config.worker:
+        if self._config.worker == 0:
             self._refreshing = self._tasks.start(self._refresh(broker.controller), name="refresh")
             return
         # Clients cannot avoid a worker that shares the port, so a new one needs the catalog first.
@@ -101,7 +110,7 @@ class _SupervisorLink:
 
     async def _refresh(self, controller: ControllerAccess) -> None:
         """Withholds the roster until the catalog is no longer that of an earlier run."""
-        await controller.shows(1)
+        await controller.shows(1)  # This waits for the first version of the catalog.
         await retry(controller.refresh, on=ControllerUnavailable, pause_s=QUICK_RETRY_S)
         self._is_catalog_current = True
 
@@ -113,6 +122,7 @@ class _SupervisorLink:
     def _take_peer(self) -> None:
         """Adopts a peer connection that the supervisor has accepted and passed on."""
         try:
+            # A message is one byte with one descriptor.
             data, descriptors, _, _ = socket.recv_fds(self._peers, 1, 1)
         except BlockingIOError:
             return
@@ -163,7 +173,7 @@ class _SupervisorLink:
         admits_workers = catalog.counters.machine_version >= features.WORKERS
         if admits_workers:
             node.folder.admit_workers()
-        removed: dict[int, frozenset[str]] = {}
+        removed: dict[int, frozenset[str]] = {}  # The removed incarnations of each worker number.
         for gone in catalog.gone_members():
             if gone.removed and gone.parent_id == node_id:
                 worker = gone.node_id // WORKER_ID_STEP

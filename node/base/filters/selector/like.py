@@ -2,6 +2,10 @@
 
 The `%` signs cut a pattern into pieces of fixed length. The first and the last piece are anchored,
 and the leftmost occurrence of each piece between them is always a right choice.
+
+A piece is searched with `str.find` if it is short and has no `_`, with bit sets if it has `_` and
+the text is long, and otherwise with a regular expression. Clients choose both pattern and text, so
+the worst case matters.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from node.base.filters.selector.values import SEARCH_STEPS_PER_US, Values
 _LINEAR_LENGTH_MIN = 16
 # A regular expression with `.` is faster than bit sets only for this many steps.
 _REGEX_STEPS_MAX = 2_000
+_SHIFTS_PER_STEP = 16
 # `data.translate(_BITS[byte])` gives "1" where the data has that byte, and "0" elsewhere.
 _BITS = [b"0" * byte + b"1" + b"0" * (255 - byte) for byte in range(256)]
 
@@ -34,11 +39,16 @@ class _Piece:
         self.has_gaps = None in characters
         self._text = "".join(filter(None, characters))
         self._characters = characters
-        self.steps = 1 + (len(set(self._text)) + len(self._text) // 16 if self.has_gaps else 0)
+        self.steps = 1
+        if self.has_gaps:
+            # Each distinct character needs a bit set, and each character a much cheaper shift.
+            self.steps += len(set(self._text)) + len(self._text) // _SHIFTS_PER_STEP
 
     @cached_property
     def _regex(self) -> re.Pattern[str]:
-        parts = ("." if one is None else re.escape(one) for one in self._characters)
+        parts = (
+            "." if character is None else re.escape(character) for character in self._characters
+        )
         return re.compile("".join(parts), re.DOTALL)
 
     def is_at(self, text: str, start: int) -> bool:
@@ -50,11 +60,11 @@ class _Piece:
         if not self.has_gaps and self.length < _LINEAR_LENGTH_MIN:
             return text.find(self._text, start, end)
         if self.has_gaps and (end - start) * self.length > _REGEX_STEPS_MAX:
-            return self._find_everywhere(text[start:end], start)
+            return self._find_with_bit_sets(text[start:end], start)
         found = self._regex.search(text, start, end)
         return -1 if found is None else found.start()
 
-    def _find_everywhere(self, text: str, base: int) -> int:
+    def _find_with_bit_sets(self, text: str, base: int) -> int:
         """Finds the piece by a bit-parallel search. Returns `base` plus its position, or -1.
 
         Each position of the text is a bit of an integer, the first being the highest. `candidates`
@@ -63,14 +73,16 @@ class _Piece:
         """
         if len(text) < self.length:
             return -1
-        candidates = (1 << len(text)) - (1 << self.length - 1)
+        last_fitting = 1 << (self.length - 1)
+        candidates = (1 << len(text)) - last_fitting  # That bit and all higher ones.
         occurrences = _occurrences_in(text)
         for offset, character in enumerate(self._characters):
             if character is not None:
                 candidates &= occurrences(character) << offset
                 if not candidates:
                     return -1
-        return base + len(text) - candidates.bit_length()
+        leftmost = len(text) - candidates.bit_length()
+        return base + leftmost
 
 
 @lru_cache(maxsize=4)
@@ -96,6 +108,23 @@ def _occurrences_in(text: str) -> Callable[[str], int]:
     return cache(of_character)
 
 
+def _split(pattern: str, escape: str | None) -> list[list[str | None]]:
+    """Splits a pattern at each `%`, resolves its escapes, and turns each `_` into None."""
+    pieces: list[list[str | None]] = [[]]
+    at = 0
+    while at < len(pattern):
+        character = pattern[at]
+        if character == escape and pattern[at + 1 : at + 2] in ("%", "_", escape):
+            at += 1
+            pieces[-1].append(pattern[at])
+        elif character == "%":
+            pieces.append([])
+        else:
+            pieces[-1].append(None if character == "_" else character)
+        at += 1
+    return pieces
+
+
 class LikePattern:
     """A compiled LIKE pattern. `escape` is special only before `%`, `_` and itself.
 
@@ -103,18 +132,7 @@ class LikePattern:
     """
 
     def __init__(self, pattern: str, escape: str | None) -> None:
-        pieces: list[list[str | None]] = [[]]
-        at = 0
-        while at < len(pattern):
-            character = pattern[at]
-            if character == escape and pattern[at + 1 : at + 2] in ("%", "_", escape):
-                at += 1
-                pieces[-1].append(pattern[at])
-            elif character == "%":
-                pieces.append([])
-            else:
-                pieces[-1].append(None if character == "_" else character)
-            at += 1
+        pieces = _split(pattern, escape)
         self._first = _Piece(pieces[0])
         self._inner = [_Piece(piece) for piece in pieces[1:-1] if piece]
         self._last = _Piece(pieces[-1]) if len(pieces) > 1 else None
@@ -124,7 +142,7 @@ class LikePattern:
         """Charges its searches to `values`. Raises EvaluationFailed if the text is too long."""
         start = self._first.length
         last = self._last
-        if last is None:
+        if last is None:  # The pattern has no `%`.
             return len(text) == start and self._first.is_at(text, 0)
         end = len(text) - last.length
         if end < start or not self._first.is_at(text, 0) or not last.is_at(text, end):
@@ -134,7 +152,9 @@ class LikePattern:
         for piece in self._inner:
             found = piece.find(text, start, end)
             if values is not None:
-                positions = (end if found < 0 or piece.has_gaps else found) - start
+                # A search with bit sets covers the whole text, wherever the match is.
+                searched_until = end if found < 0 or piece.has_gaps else found
+                positions = searched_until - start
                 values.spent_us += 1 + positions * piece.steps // SEARCH_STEPS_PER_US
             if found < 0:
                 return False

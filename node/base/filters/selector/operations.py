@@ -1,6 +1,11 @@
 """Compares and combines two values of a selector. No function here receives None.
 
-Where ActiveMQ throws an exception, these functions raise EvaluationFailed.
+The rules are those of ActiveMQ, including its asymmetries. Where it throws an exception, these
+functions raise EvaluationFailed.
+
+Python's `int` stands for Java's long and `float` for its double. The narrower types have classes
+such as JavaInt. UntypedText is a text header from another protocol, which can also act as a number
+or a boolean. `converts_strings` is a selector's option to convert ordinary strings too.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ _PROMOTIONS: dict[tuple[type, type], type] = {
     for right_rank, right in enumerate(_PRIMITIVES)
     if left_rank <= right_rank or right in (JavaInt, int)
 }
-_ENCODED_CHARACTERS = 64
+_ENCODED_CHARACTERS = 64  # `_compare_texts` narrows a difference down to this many characters.
 _BOOLEANS = {"true": True, "false": False}
 
 
@@ -47,7 +52,8 @@ def compare(left: Any, right: Any, converts_strings: bool) -> int | None:
     """Returns -1, 0 or 1, or None if the types make every comparison false."""
     left_type = type(left)
     right_type = type(right)
-    if (common := _PROMOTIONS.get((left_type, right_type))) is not None:
+    common = _PROMOTIONS.get((left_type, right_type))
+    if common is not None:
         return _compare_numbers(left, right, common)
     if left_type in _TEXTS and right_type in _TEXTS:
         return _compare_texts(left, right)
@@ -87,13 +93,16 @@ def _compare_texts(left: str, right: str) -> int:
         raise EvaluationFailed
     start = 0
     end = min(len(left), len(right))
-    while end - start > _ENCODED_CHARACTERS:
+    while end - start > _ENCODED_CHARACTERS:  # Bisect. The texts are equal before `start`.
         middle = (start + end) // 2
-        is_same = left[start:middle] == right[start:middle]
-        start, end = (middle, end) if is_same else (start, middle)
-    return _sign(
-        *(one[start : end + 2].encode("utf-16-be", "surrogatepass") for one in (left, right))
-    )
+        if left[start:middle] == right[start:middle]:
+            start = middle
+        else:
+            end = middle
+    # The slices reach past `end`, so that a text sorts after its own prefix.
+    left_units = left[start : end + 2].encode("utf-16-be", "surrogatepass")
+    right_units = right[start : end + 2].encode("utf-16-be", "surrogatepass")
+    return _sign(left_units, right_units)
 
 
 def _compare_numbers(left: float, right: float, common: type) -> int:
@@ -136,9 +145,10 @@ def _compare_converted(left: Any, right: Any) -> int | None:
     kind = type(right) if type(left) is str else type(left)
     if kind not in _PRIMITIVES:
         return None
-    left, right = (
-        numbers.parse_number(one, kind) if type(one) is str else one for one in (left, right)
-    )
+    if type(left) is str:
+        left = numbers.parse_number(left, kind)
+    if type(right) is str:
+        right = numbers.parse_number(right, kind)
     return None if left is None or right is None else _compare_numbers(left, right, kind)
 
 
@@ -149,6 +159,7 @@ def negate(value: Any) -> object:
     kind = type(value)
     if kind is JavaInt:
         return JavaInt(numbers.wrapped(-value, 32))
+    # The smallest long is written as the negation of 2**63, which itself is too large for a long.
     if kind is int or (kind is numbers.BigInteger and value == 1 << 63):
         return numbers.wrapped(-value, 64)
     if kind in (JavaByte, JavaShort):
@@ -165,6 +176,7 @@ def _number(value: Any) -> Any:
 
 
 def _calculate(apply: Callable[[Any, Any], Any], left: Any, right: Any) -> object:
+    """Computes as doubles, longs or ints, whichever is the widest. Integers wrap as in Java."""
     left = _number(left)
     right = _number(right)
     if isinstance(left, float) or isinstance(right, float):
@@ -201,7 +213,7 @@ def _text(value: Any) -> str:
 
 
 def _divide(left: Any, right: Any) -> float:
-    """Divides as doubles, also two integers."""
+    """Divides as doubles, even two integers. A divisor of zero gives an infinity or NaN."""
     dividend = float(_number(left))
     divisor = float(_number(right))
     return dividend / divisor if divisor else dividend * math.copysign(math.inf, divisor)

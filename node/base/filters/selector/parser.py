@@ -2,6 +2,9 @@
 
 From the loosest: OR; AND; `=`, `<>` and IS NULL; the other comparisons; `+` and `-`; `*`, `/` and
 `%`; signs and NOT. ActiveMQ binds NOT this tightly, although SQL does not.
+
+Each method returns an Expression (expressions.py). It has a `test` if it is a condition, a `name`
+if it is an identifier, and a `value` if it is a literal.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ _ALLOWS_HYPHENS = "hyphenated_props:"
 _PREFIXES = re.compile(f"(?:{_CONVERTS_STRINGS}|{_ALLOWS_HYPHENS})*")
 _CONSTANTS = {"TRUE": True, "FALSE": False, "NULL": None}
 _SHOWN_CHARACTERS_MAX = 40
+_LIKE_CHARACTERS_PER_OPERAND = 256  # For the estimate of a pattern's cost.
 
 
 class TokenReader:
@@ -47,7 +51,7 @@ class TokenReader:
         if self._accept("ESCAPE"):
             position = self._next.position
             escape = self._string()
-            if len(escape) != 1 or escape > "\uffff":
+            if len(escape) != 1 or escape > "\uffff":  # It must fit in a Java char.
                 raise SelectorError(position, "ESCAPE takes exactly one character")
         pattern = LikePattern(self._like_text(text, escape, sign), escape)
         self._slow_like_characters += pattern.slow_characters
@@ -57,7 +61,7 @@ class TokenReader:
                 "the parts of LIKE patterns that lie between two % and contain _"
                 f" may have at most {SLOW_LIKE_CHARACTERS_MAX} characters in all",
             )
-        self.operands += 1 + text.count("%") + len(text) // 256
+        self.operands += 1 + text.count("%") + len(text) // _LIKE_CHARACTERS_PER_OPERAND
         return build.like(left, pattern)
 
     def _like_text(self, text: str, escape: str | None, sign: Token) -> str:
@@ -99,7 +103,7 @@ class Parser(TokenReader):
         prefixes = _prefixes_of(text)
         super().__init__(tokens_of(text, len(prefixes), allows_hyphens=_ALLOWS_HYPHENS in prefixes))
         self._converts = _CONVERTS_STRINGS in prefixes
-        self._atoms: dict[str, Expression] = {}  # The densest selectors repeat their operands.
+        self._atoms: dict[str, Expression] = {}  # Identifiers and literals, by their text.
 
     def parse(self) -> Expression:
         """Returns a condition. Raises SelectorError."""
@@ -186,25 +190,32 @@ class Parser(TokenReader):
         return left
 
     def _operand(self) -> Expression:
-        """A run of signs becomes one closure, because a selector can have thousands of them."""
+        """Parses any signs, and then an atom, an expression in parentheses, or NOT and an operand.
+
+        A run of signs becomes one closure, because a selector can have thousands of them.
+        """
         outer_nesting = self._nesting
         negations = 0
         while self._next.kind in ("+", "-"):
             if self._nest().kind == "-":
                 negations += 1
-        self.operands += 1 + self._nesting - outer_nesting
-        if self._next.kind not in ("(", "NOT"):
-            inner = self._shared_atom()
-        elif self._nest().kind == "(":
+        signs = self._nesting - outer_nesting
+        self.operands += 1 + signs
+        if self._next.kind == "(":
+            self._nest()
             inner = self._disjunction()
             self._expect(")")
-        else:
+        elif self._next.kind == "NOT":
+            self._nest()
             first = self._next
             inner = build.inverse(_as_condition(self._operand(), first))
+        else:
+            inner = self._shared_atom()
         self._nesting = outer_nesting
         return build.negative(inner, negations) if negations else inner
 
     def _shared_atom(self) -> Expression:
+        """Parses an identifier or a literal. Repeated ones share an Expression, to save memory."""
         token = self._next
         if (atom := self._atoms.get(token.text)) is None:
             atom = self._atoms[token.text] = self._atom()
@@ -242,6 +253,7 @@ def _shown(token: Token) -> str:
 
 
 def _as_condition(expression: Expression, first: Token) -> Expression:
+    """Lets an identifier serve as a condition. An error points to the `first` token."""
     if expression.test is not None:
         return expression
     if expression.name is None:
@@ -250,9 +262,15 @@ def _as_condition(expression: Expression, first: Token) -> Expression:
 
 
 def _junction(operands: list[tuple[Token, Expression]], *, decisive: bool) -> Expression:
+    """Joins operands, each of which comes with its first token for error messages.
+
+    One operand with the `decisive` value decides the result: True for OR, and False for AND.
+    """
     if len(operands) == 1:
-        return operands[0][1]
-    return build.junction([_as_condition(one, first) for first, one in operands], decisive=decisive)
+        _, only = operands[0]
+        return only
+    conditions = [_as_condition(operand, first) for first, operand in operands]
+    return build.junction(conditions, decisive=decisive)
 
 
 def _check_equatable(left: Expression, right: Expression, sign: Token) -> None:
