@@ -70,7 +70,8 @@ def command(
     **features: Any,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
-    pairs = dict(setting.partition("=")[::2] for setting in settings)
+    parts = (setting.partition("=") for setting in settings)
+    pairs = {name: value for name, _, value in parts}
     flags = {"nodes": nodes, "base_dir": base_dir, "settings": pairs, **features}
     try:
         cluster = LocalCluster.from_options(flags | json.loads(options))
@@ -155,11 +156,14 @@ async def _serve_commands(cluster: LocalCluster) -> str:
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     print(json.dumps({"ok": True, **_status(cluster)}), flush=True)
     while True:
-        line = (await reader.readline()).decode().split(maxsplit=2)
-        if not line or line[0] == "close":
-            return "close" if line else "end of input"
+        words = (await reader.readline()).decode().split(maxsplit=2)
+        if not words:
+            return "end of input"
+        verb, *arguments = words
+        if verb == "close":
+            return "close"
         try:
-            answer = {"ok": True, **await _execute(cluster, line[0], line[1:])}
+            answer = {"ok": True, **await _execute(cluster, verb, arguments)}
         except Exception as error:  # One failed command must not end the cluster.
             answer = {"ok": False, "error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer, default=str), flush=True)

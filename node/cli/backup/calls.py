@@ -19,7 +19,7 @@ from quorumq import Client
 from quorumq.channel import Method, Q, R
 from quorumq.errors import FeatureNotEnabled
 
-# Rows refer only to tables before their own, and producer ids are read after the partitions.
+# The catalog is read one table at a time, in this order. Rows refer only to earlier tables.
 TABLES = tuple(kinds.BY_TABLE)
 # The machine version that introduced each of the later tables.
 _FIRST_VERSIONS = {
@@ -79,19 +79,17 @@ class BackupCalls:
             raise
 
     async def steady_catalog(self, shared: SharedRows | None = None) -> ClusterCatalog:
-        """Returns the whole catalog without the topics and subscriptions that were deleted while
-        its tables were read. It starts again, a few times, if any were created or deleted."""
+        """Returns the whole catalog, although it may change while its tables are read.
+
+        A second reading shows whether topics, subscriptions or exchanges were created or deleted
+        meanwhile, and if so this starts again. The last attempt only drops the deleted ones.
+        """
         for _ in range(_READS_MAX):
             catalog = await self.catalog(TABLES, shared)
             later = (await self.catalog(_REFERRED_TO, shared)).rows
             if all(_numbers(catalog.rows, name) == _numbers(later, name) for name in _REFERRED_TO):
                 return catalog
-        for name in _REFERRED_TO:
-            table = getattr(catalog.rows, name)
-            numbers = _numbers(later, name)
-            remaining = [row for row in table if row.number in numbers]
-            del table[:]
-            table.extend(remaining)
+        _drop_deleted(catalog.rows, later)
         return catalog
 
     async def has_remote_store(self) -> bool:
@@ -100,6 +98,7 @@ class BackupCalls:
     async def inspect(
         self, place: PartitionId, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
     ) -> pb.InspectPartitionResponse:
+        """Returns a partition's present status. `hold` can make it delay incoming dead letters."""
         request = pb.InspectPartitionRequest(place=place.message(), hold=hold)
         return await self.call(methods.INSPECT_PARTITION, request)
 
@@ -108,8 +107,8 @@ class BackupCalls:
     ) -> ClusterCatalog:
         """Reads these tables. Shared topics are omitted, except for those that `shared` returns."""
         rows = pb.BackupCatalog()
-        added = pb.BackupCatalog()
-        page = pb.ExportCatalogResponse()
+        shared_rows = pb.BackupCatalog()
+        page = pb.ExportCatalogResponse()  # The latest page. Each also describes the cluster.
         for table in tables:
             if page.machine_version < _FIRST_VERSIONS.get(table, 0):
                 continue  # Older nodes would refuse the name, and the cluster has no such rows.
@@ -121,8 +120,8 @@ class BackupCalls:
                 if not request.after:
                     break
             if table == "topics" and shared is not None and page.HasField("shared_groups"):
-                added = await shared(page.shared_groups)
-        _add_rows(rows, added)
+                shared_rows = await shared(page.shared_groups)
+        _add_rows(rows, shared_rows)
         factor = page.shared_groups.replication_factor
         return ClusterCatalog(
             rows, page.cluster_id, page.machine_version, page.active_nodes, factor
@@ -131,15 +130,13 @@ class BackupCalls:
     async def shared_topics(self, after: int = 0) -> AsyncIterator[Sequence[Topic]]:
         """Yields pages of the shared topics with higher numbers, without their settings."""
         request = pb.ListSharedTopicsRequest(after=after)
-        end = 0
+        end = 0  # The first page fixes the end, in case topics keep being created.
         while True:
             page = await self.call(methods.LIST_SHARED_TOPICS, request)
             yield page.topics
             request.after = page.next_after
-            end = (
-                end or page.next_topic
-            )  # The first page fixes the end, in case topics keep coming.
-            if not 0 < request.after < end:
+            end = end or page.next_topic
+            if not request.after or request.after >= end:
                 return
 
     async def topic_rows(
@@ -158,6 +155,16 @@ class BackupCalls:
             else:
                 names = names[page.count :]
         return rows
+
+
+def _drop_deleted(rows: pb.BackupCatalog, later: pb.BackupCatalog) -> None:
+    """Removes the topics, subscriptions and exchanges that a later reading lacks."""
+    for name in _REFERRED_TO:
+        table = getattr(rows, name)
+        numbers = _numbers(later, name)
+        remaining = [row for row in table if row.number in numbers]
+        del table[:]
+        table.extend(remaining)
 
 
 def _add_rows(rows: pb.BackupCatalog, added: pb.BackupCatalog) -> None:

@@ -3,6 +3,7 @@
 Each class is a `Kind` for the planner (node/protocols/definitions/). Its `change` returns the
 Change that turns the current definition into the wanted one, or None if they match. A Change has a
 function that makes it, and may have a check that estimates which messages it would delete.
+`put` builds the Change that creates or updates a definition. `at_once` limits concurrent changes.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class ResourceKind(Kind[Resource]):
     async def change(self, current: Resource | None, wanted: Resource) -> Change | None:
         if current is not None:
             wanted = with_stored_spelling(current, wanted)
-            if current.queue and not current.HasField("storage"):
+            if current.queue and not current.HasField("storage"):  # It does not own its topic.
                 refuse_own_storage(wanted)
                 wanted.ClearField("storage")
             if not _differs(current, wanted):
@@ -69,9 +70,13 @@ class ResourceKind(Kind[Resource]):
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")
         run = partial(self.client.admin._call, PUT_RESOURCE, request)
         shown = _with_kept_storage(current, wanted) if current else wanted
-        return put(current, shown, run, partial(self._check, current, request), requests=[request])
+        check = partial(self._estimate_loss, current, request)
+        return put(current, shown, run, check, requests=[request])
 
-    async def _check(self, current: Resource | None, request: PutResourceRequest) -> Loss | None:
+    async def _estimate_loss(
+        self, current: Resource | None, request: PutResourceRequest
+    ) -> Loss | None:
+        """Has the node validate a change, and returns which messages it may delete."""
         wanted = request.resource
         trial = PutResourceRequest(resource=wanted, id=request.id, validate_only=True)
         loss = loss_of((await self.client.admin._call(PUT_RESOURCE, trial)).impact)
@@ -105,7 +110,7 @@ class RedeclaredQueues:
     """Changes the queues whose arguments differ in a file of RabbitMQ's format."""
 
     client: Client
-    _state: ClusterState | None = None
+    _state: ClusterState | None = None  # It is loaded on first use.
 
     async def change(self, declared: QueueInfo) -> Change | None:
         """Returns None if the queue is not one that arguments describe."""
@@ -137,7 +142,7 @@ def _differs(current: Resource, wanted: Resource) -> bool:
 
 
 def _with_kept_storage(current: Resource, wanted: Resource) -> Resource:
-    """Returns the resource as it will be listed."""
+    """Returns the resource as it will be after the change, with the storage settings that stay."""
     result = deepcopy(wanted)
     changed = rules.storage_changes(current, wanted)
     result.has_default_factor = current.has_default_factor and "replication_factor" not in changed
@@ -150,6 +155,7 @@ def _with_kept_storage(current: Resource, wanted: Resource) -> Resource:
 def _unestimated_risks(current: Resource, wanted: Resource) -> list[str]:
     """Returns the changed settings that can delete messages, but that the node's estimate omits."""
     storage = wanted.storage
+    # For each setting, whether a change to its wanted value can delete messages.
     is_risky = {
         "compaction": storage.compaction,
         "compaction_lag_ms": storage.compaction,
@@ -169,7 +175,10 @@ async def _loss_of_all(client: Client, *resources: Resource) -> Loss | None:
 
 class NativePolicyKind(PolicyKind):
     async def change(self, current: Policy | None, wanted: Policy) -> Change | None:
-        """Setting a policy that a mirror has copied would extend it to this cluster's queues."""
+        """Leaves a policy alone if a file would show it like the wanted one.
+
+        Setting a policy again that a mirror has copied would extend it to this cluster's queues.
+        """
         if current is not None:
             alike = deepcopy(wanted)
             alike.matching = wanted.matching or current.matching  # An old policy has none.
@@ -189,6 +198,7 @@ class ScheduleKind(Kind[Schedule]):
         create = partial(self.client.admin._call, methods.CREATE_SCHEDULE)
 
         async def replace_schedule(old: Schedule) -> None:
+            """A schedule cannot be updated. If the new one is refused, the old one is restored."""
             await self.removal(old).run()
             try:
                 await create(wanted)
@@ -247,7 +257,7 @@ class NativeUserKind(UserKind):
         super().__init__(client.security)
         self.client = client
         self._caller = caller
-        self._everything: ClusterState | None = None
+        self._everything: ClusterState | None = None  # All namespaces, loaded on first use.
 
     async def change(self, current: User | None, wanted: User) -> Change | None:
         if current is not None and wanted.is_disabled and wanted.name == self._caller:
@@ -265,7 +275,8 @@ class NativeUserKind(UserKind):
             self._everything = ClusterState(())
             await self._everything.load_resources(self.client)
         queues = self._everything.sections[s.QUEUES].values()
-        return await _loss_of_all(self.client, *(one for one in queues if one.session_user == user))
+        sessions = (queue for queue in queues if queue.session_user == user)
+        return await _loss_of_all(self.client, *sessions)
 
 
 @dataclass(eq=False)

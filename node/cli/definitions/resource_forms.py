@@ -1,13 +1,19 @@
 """Converts topics, subscriptions and queues between their form in a file and `Resource`.
 
 The `type` of a queue selects the settings that a client of its protocol would create it with. The
-mappings `policy`, `delivery` and `storage` hold what differs from those.
+result is called the *usual* queue. The mappings `policy`, `delivery` and `storage` hold what
+differs from it.
+
+In a Resource, `storage` has the settings of the topic and `delivery` those of the subscription.
+`delivery.declared` has what a client declared the queue with. Each `read_` function parses an entry
+of the file, and the matching `write_` function produces one for an export.
 """
 
 from __future__ import annotations
 
 import json
 from copy import deepcopy
+from typing import Any
 
 from node.api.context import RequestContext
 from node.api.destinations.calls import queue_spec as jms_spec
@@ -45,10 +51,11 @@ def read_topic_name(fields: Fields, key: str) -> str:
 
 
 def qualified(value: Value, namespace: str) -> str:
-    own, _, name = value.text().rpartition("/")
-    if own and namespace not in ("", own):
+    """Returns a topic's name as NAMESPACE/NAME."""
+    own_namespace, _, name = value.text().rpartition("/")
+    if own_namespace and namespace not in ("", own_namespace):
         raise value.error(f"is not in the namespace {namespace}")
-    return f"{own or namespace or 'default'}/{name}"
+    return f"{own_namespace or namespace or 'default'}/{name}"
 
 
 def named(name: str, namespace: str, key: str = "name") -> Document:
@@ -61,6 +68,7 @@ def named_topic(full_name: str, key: str) -> Document:
 
 
 def optional(**parts: object) -> Document:
+    """Returns the parts that are not empty."""
     return {name: part for name, part in parts.items() if part}
 
 
@@ -121,6 +129,7 @@ def write_subscription(resource: Resource) -> Document:
 
 
 def _completed(fields: Fields, resource: Resource) -> Resource:
+    """Reads the fields that subscriptions and queues have in common, and checks the result."""
     resource.starts_earliest = fields.choice("start", ("latest", "earliest")) == "earliest"
     qualify_dead_letter_topic(resource, namespace_of(resource.topic))
     rules.check_resource(resource)
@@ -168,7 +177,7 @@ def write_queue(queue: Resource) -> Document:
     attributes, labels = (dict(sorted(one.items())) for one in sqs_queue.decoded(queue.sqs))
     policy = written(queue.delivery.policy, usual.delivery.policy)
     document |= optional(attributes=attributes, tags=labels, policy=policy)
-    _set_policy(usual, queue.delivery.policy)
+    _set_policy(usual, queue.delivery.policy)  # What the policy implies is not written again.
     if queue.topic != usual.topic:
         document["topic"] = topic
     if queue.subscription != _usual_subscription(queue):
@@ -227,27 +236,33 @@ def _read_config(fields: Fields, kind: str) -> QueueConfig:
     config.message_groups = kind == "jms"
     fields.fill(config, without=(*_IMPLIED, *_TYPE_DEFAULTS))
     check_config(config)
-    declared = amqp.queue_config(given | _implied_arguments(config), durable=True)
-    config.arguments_json = declared.arguments_json
+    # Now that all settings are known, see what an AMQP client would get by declaring them. That
+    # decides the stored arguments, and which defaults of the queue type still apply.
+    as_declared = amqp.queue_config(given | _implied_arguments(config), durable=True)
+    config.arguments_json = as_declared.arguments_json
     for name in _TYPE_DEFAULTS:
-        if not declared.HasField(name):
+        if not as_declared.HasField(name):
             config.ClearField(name)
     fields.fill(config, without=_IMPLIED)
     return config
 
 
 def _written_config(config: QueueConfig, kind: str) -> Document:
+    """Writes settings under their own names, and as `arguments` only what no setting implies."""
     arguments = amqp.declared_arguments(config)
     implied = _implied_arguments(config)
     declared = amqp.queue_config(arguments, durable=True)
     base = QueueConfig(durable=True, message_groups=kind == "jms")
     for name in filter(declared.HasField, _TYPE_DEFAULTS):
         setattr(base, name, getattr(declared, name))
-    others = {name: value for name, value in sorted(arguments.items()) if name not in implied}
-    return written(config, base, without=_IMPLIED) | optional(arguments=others)
+    other_arguments = {
+        name: value for name, value in sorted(arguments.items()) if name not in implied
+    }
+    return written(config, base, without=_IMPLIED) | optional(arguments=other_arguments)
 
 
 def _implied_arguments(config: QueueConfig) -> Document:
+    """Returns the AMQP arguments that follow from the settings, ignoring the stored arguments."""
     bare = deepcopy(config)
     bare.ClearField("arguments_json")
     return amqp.declared_arguments(bare)
@@ -277,8 +292,8 @@ def _sqs_spec(namespace: str, name: str, stored: bytes) -> QueueSpec:
     target = name
     if text := attributes.get("RedrivePolicy"):
         target = queue_attributes.redrive_policy(text).target_arn.rpartition(":")[2]
-    topic = "" if target == name else f"{namespace}/{escape(target)}"
-    return sqs_queue.spec_of(attributes, labels, topic)
+    dead_letter_topic = "" if target == name else f"{namespace}/{escape(target)}"
+    return sqs_queue.spec_of(attributes, labels, dead_letter_topic)
 
 
 def redeclared(current: Resource, declared: QueueInfo) -> Resource | None:
@@ -290,14 +305,18 @@ def redeclared(current: Resource, declared: QueueInfo) -> Resource | None:
     new = _usual_queue(kind, declared.namespace, declared.name, declared.config, b"")
     wanted = deepcopy(current)
     for part in filter(current.HasField, ("storage", "delivery")):
-        target = getattr(wanted, part)
-        changed = rules.differing(getattr(old, part), getattr(new, part))
-        for name in changed:
-            target.ClearField(name)
-        values = {f.name: one for f, one in getattr(new, part).ListFields() if f.name in changed}
-        target.MergeFrom(type(target)(**values))
+        _apply_difference(getattr(wanted, part), getattr(old, part), getattr(new, part))
     _set_policy(wanted, declared.policy if declared.HasField("policy") else current.delivery.policy)
     return wanted
+
+
+def _apply_difference(target: Any, old: Any, new: Any) -> None:
+    """Sets or clears, in the message `target`, the fields in which `new` differs from `old`."""
+    changed = rules.differing(old, new)
+    for name in changed:
+        target.ClearField(name)
+    values = {field.name: value for field, value in new.ListFields() if field.name in changed}
+    target.MergeFrom(type(target)(**values))
 
 
 def with_stored_spelling(current: Resource, wanted: Resource) -> Resource:

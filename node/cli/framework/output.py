@@ -37,9 +37,9 @@ _NAME_ENDINGS = ("topic", "topics", "subscription", "subscriptions", "namespace"
 _TEXT_FIELDS = ("error", "progress", "last_refusal", "sources")
 # The `name` of an item with one of these fields is that of a topic or subscription.
 _STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
-_FIGURE_WIDTH_MAX = 15
+_FIGURE_WIDTH_MAX = 15  # A column up to this width is not folded onto further lines.
 _PIPE_WIDTH = 100_000
-_FOLDED_ROWS_MAX = 500  # rich takes 2 ms for a row of ten columns.
+_FOLDED_ROWS_MAX = 500  # Longer tables do without rich, which takes 2 ms for a row of ten columns.
 
 
 def as_dict(message: Message) -> dict[str, Any]:
@@ -68,11 +68,12 @@ def _plain(field: Any, value: Any) -> Any:
 
 def enum_name(enum: EnumDescriptor, number: int) -> str:
     """Returns the name without its prefix, such as ACTIVE for NODE_STATE_ACTIVE."""
-    known = enum.values_by_number.get(number)
-    if known is None:
+    value = enum.values_by_number.get(number)
+    if value is None:
         return str(number)
-    prefix = "".join(f"_{c}" if c.isupper() else c.upper() for c in enum.name).lstrip("_") + "_"
-    return known.name.removeprefix(prefix)
+    # NodeState becomes NODE_STATE.
+    prefix = "".join(f"_{c}" if c.isupper() else c.upper() for c in enum.name).lstrip("_")
+    return value.name.removeprefix(f"{prefix}_")
 
 
 def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
@@ -189,7 +190,7 @@ class Output:
         elif self.form == "jsonl":
             self.line(item)
         else:
-            # Some items have a time both as a number and as text.
+            # If an item has a time twice, as in `created_at_ms` and `created`, show only the text.
             keys = [key for key in item if _without_unit(key) not in item.keys() - {key}]
             width = max(map(len, keys), default=0)
             for key in keys:
@@ -258,6 +259,7 @@ def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str 
 
 
 def _print_unfolded(rows: Sequence[Sequence[str]], headings: Sequence[str], title: str) -> None:
+    """Imitates the layout of `table` with plain padding."""
     columns = []
     for heading, *cells in zip(headings, *rows, strict=True):
         width = max(map(len, (heading, *cells)))
@@ -268,6 +270,7 @@ def _print_unfolded(rows: Sequence[Sequence[str]], headings: Sequence[str], titl
 
 
 def _is_number(text: str) -> bool:
+    """Recognizes a figure such as 1,024, 5ms or 3 MiB/s, and the dash of an empty cell."""
     return re.fullmatch(r"-|-?[0-9][0-9,.]*(ms|[smhd]| [KMGT]?i?B(/s)?)?", text) is not None
 
 
@@ -280,10 +283,16 @@ def shown_field(item: Mapping[str, Any], key: str) -> str:
     value = item.get(key)
     if type(value) is int:
         return shown_quantity(key, value) or shown(value)
-    is_name = key.endswith(_NAME_ENDINGS) or key in _TEXT_FIELDS
-    if is_name or (key == "name" and any(mark in item for mark in _STORED_NAME_MARKS)):
+    if _has_stored_names(item, key):
         return shown_name(shown(value))
     return shown(value)
+
+
+def _has_stored_names(item: Mapping[str, Any], key: str) -> bool:
+    """Returns whether a field may contain names in the escaped form that the cluster stores."""
+    if key.endswith(_NAME_ENDINGS) or key in _TEXT_FIELDS:
+        return True
+    return key == "name" and any(mark in item for mark in _STORED_NAME_MARKS)
 
 
 def shown_name(text: str) -> str:
@@ -303,7 +312,8 @@ def shown(value: object) -> str:
     if isinstance(value, list | tuple):
         return ", ".join(map(shown, value))
     if isinstance(value, Mapping):
-        return ", ".join(f"{key} {shown_field({str(key): value[key]}, str(key))}" for key in value)
+        fields = ((key, shown_field({str(key): value[key]}, str(key))) for key in value)
+        return ", ".join(f"{key} {text}" for key, text in fields)
     if isinstance(value, bytes):
         return _shown_data(value)
     return _printable(str(value))

@@ -1,4 +1,9 @@
-"""Describes mirrors, their plans and their promotions to the user of the command."""
+"""Describes mirrors, their plans and their promotions to the user of the command.
+
+A mirror copies topics from a source cluster in *parts*, such as a partition or a shared group. Its
+*plan* lists what it would copy. A *promotion* ends it and makes the copies writable. A mirror with
+the setting `drain` moves messages instead of copying topics, so its parts have no offsets.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +50,9 @@ _TIMEOUT_MS = 5_000
 
 def show_list(mirrors: Sequence[pb.Mirror], output: Output) -> None:
     if output.form != "table":
-        output.items([as_dict(one) for one in mirrors], _COLUMNS)
+        output.items([as_dict(mirror) for mirror in mirrors], _COLUMNS)
         return
-    rows = [_summary(one) | {"problems": len(one.problems)} for one in mirrors]
+    rows = [_summary(mirror) | {"problems": len(mirror.problems)} for mirror in mirrors]
     output.items(rows, _COLUMNS)
 
 
@@ -159,7 +164,8 @@ def _print_parts(parts: Iterable[pb.MirrorPart], *, has_offsets: bool) -> None:
         for part in parts
     ]
     shared = [row for row in rows if row["subject"].startswith(_SHARED_GROUP)]
-    for row in shared if has_offsets else rows:
+    rows_without_offset = shared if has_offsets else rows
+    for row in rows_without_offset:
         row["next_offset"] = None
     if rows:
         Output("table").items(rows, _PART_COLUMNS)
@@ -188,9 +194,13 @@ async def mirror_warnings(client: Client) -> list[str]:
 def _trouble(mirror: pb.Mirror) -> str:
     if mirror.state == pb.MIRROR_STATE_PAUSED:
         return "is paused"
-    if mirror.state == pb.MIRROR_STATE_HANDED_OVER and any(n.subject for n in mirror.notices):
-        # Without such a notice, none of its topics is left.
+    if mirror.state == pb.MIRROR_STATE_HANDED_OVER and _has_topics_left(mirror):
         return "has handed over to another cluster, so its topics are read-only here"
     if mirror.problems:
         return f"has stopped: {shown_note(mirror.problems[0])}"
     return f"is {shown_duration(mirror.lag_ms)} behind" if mirror.lag_ms > _LAG_MS_MAX else ""
+
+
+def _has_topics_left(mirror: pb.Mirror) -> bool:
+    """After a handover, a mirror has a notice with a subject as long as any of its topics exist."""
+    return any(notice.subject for notice in mirror.notices)
