@@ -76,7 +76,7 @@ class Change:
 class Kind(ABC, Generic[T]):
     """Knows how one kind of definition is identified and changed. Raises Conflict or REFUSALS."""
 
-    at_once = 8
+    at_once = 8  # concurrent calls to the cluster
     batch_size = 1  # Above 1, `create_all` replaces the `run` of changes.
 
     @abstractmethod
@@ -114,7 +114,8 @@ class Planner:
     async def converge(
         self, kind: Kind[T], current: Mapping[Hashable, T], wanted: Iterable[tuple[Item, T]]
     ) -> None:
-        """Creates and updates. A refusal leaves out only its own item."""
+        """Creates and updates definitions until they are as `wanted`. `current` has the existing
+        ones by `kind.key`. A refusal leaves out only its own item."""
         pace = WorkPace()  # A node imports definitions too, and must keep serving.
         pending: dict[Hashable, tuple[Item, T, Change]] = {}
         for item, value in wanted:
@@ -125,16 +126,23 @@ class Planner:
             except (Conflict, *REFUSALS) as error:
                 self.refusals.append((item, error))
                 continue
-            if change is None or key in pending:
+            if (
+                change is None or key in pending
+            ):  # Of a repeated key, only the first change is made.
                 self.unchanged[item.kind] += 1
             else:
                 pending[key] = item, value, change
         batches = slices(list(pending.values()), 1 if self.is_dry_run else kind.batch_size)
-        first = len(self.changes)
+        earlier_count = len(self.changes)
         await for_each(batches, lambda batch: self._attempt_all(kind, batch), kind.at_once)
-        if self.is_dry_run:  # Checks end in any order, but a limit must refuse the last items.
-            order = {item: index for index, (item, _, _) in enumerate(pending.values())}
-            self.changes[first:] = sorted(self.changes[first:], key=lambda pair: order[pair[0]])
+        if self.is_dry_run:
+            self._sort_changes(earlier_count, [item for item, _, _ in pending.values()])
+
+    def _sort_changes(self, start: int, items: Sequence[Item]) -> None:
+        """Puts the changes from `start` on in the order of `items`. Concurrent checks end in any
+        order, but a quota that is checked afterwards must refuse the last items."""
+        order = {item: index for index, item in enumerate(items)}
+        self.changes[start:] = sorted(self.changes[start:], key=lambda pair: order[pair[0]])
 
     async def attempt(self, item: Item, change: Change) -> bool:
         """Works like `carry_out`, but records a refusal."""
@@ -147,6 +155,7 @@ class Planner:
     async def carry_out(self, item: Item, change: Change) -> bool:
         """Returns False if the change is left out because it may delete messages."""
         may_lose = self.may_lose(item)
+        # A real run needs no check if a loss is accepted anyway.
         if change.check is not None and (self.is_dry_run or not may_lose):
             loss = await change.check()
             if loss is not None:
@@ -196,5 +205,6 @@ def loss_of(impact: PolicyImpact) -> Loss | None:
 
 
 def fixed_setting(name: str, current: Message, wanted: Message) -> Conflict:
+    """Returns the conflict for a setting that differs and cannot be changed."""
     problem = f"It exists with {difference(name, current, wanted)}."
     return Conflict(problem, "Delete it first, or keep it as it is.")

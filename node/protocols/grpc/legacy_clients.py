@@ -1,4 +1,4 @@
-"""Serves the client library of commit b8c6abc.
+"""Serves the legacy Python client library, of commit b8c6abc, whose protobuf messages differ.
 
 Six of the methods that the library calls changed on the wire. Read, ListOffsets, Commit and
 GetPositions are recognized and translated. ProduceStream requests are identical in all versions, so
@@ -38,6 +38,7 @@ def with_legacy_clients(handlers: Mapping[str, Handler]) -> dict[str, Handler]:
     """Returns the handlers by path, with the affected ones wrapped."""
     service = _LegacyService(handlers)
     wrapped = dict(handlers)
+    # The path, the request decoder and the function. None keeps that of the original handler.
     overrides: list[tuple[str, Callable[[bytes], Any] | None, Callable[..., Any] | None]] = [
         (methods.READ.path, messages.decode_read, service.read),
         (methods.LIST_OFFSETS.path, messages.decode_list_offsets, None),
@@ -85,7 +86,8 @@ class _LegacyService:
                 del response  # an idle stream would keep it in memory
 
     async def commit(self, request: pb.CommitRequest, context: GrpcCall) -> Any:
-        # Position 0 of partition 0 is an empty message, which decodes as an empty id.
+        # The legacy list of positions has the field number of today's `subscription_id`. Position 0
+        # of partition 0 is an empty message, which therefore decodes as an empty id.
         has_empty_id = request.HasField("subscription_id") and not request.subscription_id
         if has_empty_id and request.topic_id and not request.positions and _may_be_legacy(context):
             request.ClearField("subscription_id")
@@ -93,7 +95,8 @@ class _LegacyService:
         return await self._functions[methods.COMMIT.path](request, context)
 
     async def get_positions(self, request: pb.GetPositionsRequest, context: GrpcCall) -> Any:
-        # Partitions 32 to 126 decode as a printable id.
+        # The legacy list of partitions has the field number of today's `subscription_id`.
+        # Partitions 32 to 126 are printable bytes, and so decode as an id without an error.
         given = request.subscription_id
         is_list = given and given.isascii() and not _SUBSCRIPTION_ID.match(given)
         if is_list and not request.partitions and _may_be_legacy(context):
@@ -106,14 +109,20 @@ class _LegacyService:
         old = legacy.LegacyStartPosition.FromString(request.start.SerializeToString())
         if old.HasField("time_ms"):
             request.start.CopyFrom(pb.StartPosition(time_ms=old.time_ms))
-        elif (
+        elif await self._has_ambiguous_start(request, context):
+            raise bad_request("start", _AMBIGUOUS_START)
+        return await self._functions[methods.CREATE_SUBSCRIPTION.path](request, context)
+
+    async def _has_ambiguous_start(
+        self, request: admin_pb2.CreateSubscriptionRequest, context: GrpcCall
+    ) -> bool:
+        """The legacy `earliest` and `latest` decode as offset 1 and time 1."""
+        return (
             1 in (request.start.offset, request.start.time_ms)
             and request.config.kind == admin_pb2.SUBSCRIPTION_KIND_STREAM  # b8c6abc had no queues
             and _may_be_legacy(context)
             and not await self._exists(request, context)  # a repeated request's start is unused
-        ):
-            raise bad_request("start", _AMBIGUOUS_START)
-        return await self._functions[methods.CREATE_SUBSCRIPTION.path](request, context)
+        )
 
     async def get_metadata(self, request: admin_pb2.GetMetadataRequest, context: GrpcCall) -> Any:
         """Hides the growth of topics from running clients of release 0.1.0.
@@ -153,7 +162,8 @@ class _LegacyService:
 
 
 class _DualProduceStream:
-    """Stands in for both the requests and the context of a ProduceStream call.
+    """Stands in for both the requests and the context of a ProduceStream call, to send *dual*
+    responses, which the legacy and the current library can both read.
 
     Responses are converted only if the stream begins the way the library begins it. This leaves
     most programs that use generated stubs with unchanged responses.
@@ -162,7 +172,7 @@ class _DualProduceStream:
     def __init__(self, requests: AsyncIterator[ReceivedProduce], context: GrpcCall) -> None:
         self._requests = requests
         self._context = context
-        self._is_library: bool | None = None
+        self._is_library: bool | None = None  # None until the first request
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)

@@ -3,6 +3,11 @@
 grpcio can only require client certificates or never request them, cannot accept TLS and plaintext
 on one port, and reads no PROXY header. A node that needs any of this therefore accepts connections
 itself, and gRPC listens on a Unix socket that no other process can reach.
+
+    client -> [PROXY header] -> [TLS] -> _RelayEnd <-> _RelayEnd -> Unix socket -> gRPC
+
+Each relayed connection binds its Unix socket to a random name, which gRPC reports as the peer of a
+call. `origin_of` maps that name back to the real client's address and certificate.
 """
 
 from __future__ import annotations
@@ -87,6 +92,7 @@ class ClientRelay:
         await self._tasks.cancel_and_wait()
 
     def _accept(self) -> asyncio.Protocol:
+        """Stacks the protocols for a new socket, and returns the one that reads from it."""
         client = _RelayEnd()
         layers: list[TlsStream | ProxyStream] = []  # from the client's data down to the socket
         if self.tls is not None:
@@ -105,6 +111,7 @@ class ClientRelay:
         task.add_done_callback(lambda _: stream.abort())
 
     async def _serve(self, client: _RelayEnd, stream: asyncio.Transport) -> None:
+        """Waits for the client's handshake, connects to gRPC, and relays until the client ends."""
         server = _RelayEnd()
         name = f"quorumq-{secrets.token_hex(12)}"
         peer = f"unix-abstract:{name}"

@@ -76,7 +76,12 @@ class HttpClient(LiveConnection):
 
 
 class ApiConnection(web.RequestHandler):
-    """Parses the requests of one connection, and keeps it in the registry."""
+    """Parses the requests of one connection, and keeps it in the registry.
+
+    Input is parsed at once if that is cheap. Otherwise it goes to `_unparsed`, and the socket is
+    paused until `_parse_in_steps` has emptied that. `_reading_paused` and `_buffer_paused` belong
+    to aiohttp, which pauses the socket too while its own buffers are full.
+    """
 
     proxies = TrustedProxies()  # The server replaces this with those of the node.
 
@@ -101,9 +106,9 @@ class ApiConnection(web.RequestHandler):
         self.turns = node.turns
         self._node = node
         self._protocol = protocol
-        self._registry_id = 0
+        self._registry_id = 0  # 0 while the connection is not registered
         self._unparsed = bytearray()
-        self._is_parsing = False
+        self._is_parsing = False  # `_parse_in_steps` is scheduled or running.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         node = self._node

@@ -1,6 +1,11 @@
 """Takes each request of the HTTP port through the same steps.
 
 host check -> route -> origin check -> authentication -> body -> endpoint -> response
+
+aiohttp only matches the route; a middleware does the rest. An `Exchange` holds the state of one
+request, and its `convert` moves large JSON work to a thread. Its `transfer` charges bodies to the
+port's memory budget: `reserve` may refuse, whereas `hold` only records a size. An endpoint sets
+`on_undelivered` to undo its work if the response cannot be sent.
 """
 
 from __future__ import annotations
@@ -86,6 +91,7 @@ class RequestPipeline:
         if is_management:
             endpoint = self._management.endpoint_of(request)
         if endpoint is not None and (reinterpret := endpoint.credentials) is not None:
+            # An endpoint may read credentials in its own way, as RabbitMQ's API does for `guest`.
             given = context.credentials
             context.credentials = lambda: reinterpret(given())
         exchange = Exchange(request, context, transfer, self._executor)
@@ -114,6 +120,8 @@ class RequestPipeline:
     async def _call(
         self, endpoint: JsonEndpoint, exchange: Exchange, transport: asyncio.Transport
     ) -> web.Response:
+        """Checks and runs an API request. The connection is marked `busy` while the node works on
+        it, but not while the client sends its body."""
         request = exchange.request
         body = b""
         if endpoint.is_guarded:
@@ -131,7 +139,7 @@ class RequestPipeline:
             exchange.transfer.charge_to(exchange.context.principal.name)
             if request.method in ("POST", "PUT"):
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
-                self._server.check_node(cluster_id)
+                self._server.check_node(cluster_id)  # The node may have begun to stop meanwhile.
             server = self._server
             with (
                 server.listener.busy(transport),
@@ -186,7 +194,8 @@ class RequestPipeline:
         """Returns whether the response was written before the connection ended."""
         response.headers.update(SECURITY_HEADERS)
         response.headers["Server"] = "quorumq"
-        if self._server.is_draining or not exchange.request.content.is_eof():
+        has_unread_body = not exchange.request.content.is_eof()
+        if self._server.is_draining or has_unread_body:
             response.force_close()
         size = response.content_length or 0
         client_of(exchange.request).sent_bytes += size

@@ -66,10 +66,12 @@ def base64_json(value: bytes) -> str:
 
 @cache
 def _writers(descriptor: AnyDescriptor) -> list[tuple[str, bool, _Convert | None]]:
+    """Returns each field's name, whether it can be unset, and its `_writer`."""
     return [(field.name, field.has_presence, _writer(field)) for field in descriptor.fields]
 
 
 def _writer(field: AnyDescriptor) -> _Convert | None:
+    """Returns the function that converts a field's value to JSON, or None if it needs none."""
     if is_map(field):
         write = _item_writer(field.message_type.fields_by_name["value"]) or (lambda item: item)
         return lambda items: {str(key): write(item) for key, item in items.items()}
@@ -80,6 +82,7 @@ def _writer(field: AnyDescriptor) -> _Convert | None:
 
 
 def _item_writer(field: AnyDescriptor) -> _Convert | None:
+    """Returns the converter for a single value of the field's type, or None if it needs none."""
     if field.message_type is not None:
         is_mask = field.message_type.full_name == FIELD_MASK
         return (lambda mask: ",".join(mask.paths)) if is_mask else to_json
@@ -93,16 +96,19 @@ def _item_writer(field: AnyDescriptor) -> _Convert | None:
 
 def fill_message(message: Message, document: object, path: str = "") -> None:
     """Sets the fields of an empty message. Null means absent. Raises RequestRefused."""
-    known = _fields_by_json_name(message.DESCRIPTOR)
-    given: dict[str, str] = {}
-    for name, value in json_input.as_object(document, path, known).items():
-        if value is not None:
-            field = known[name]
-            at = json_input.field_path(path, name)
-            slot = (field.containing_oneof or field).name
-            if given.setdefault(slot, name) != name:
-                raise bad_request(at, f"cannot be set together with {given[slot]}")
-            _fill_field(message, field, value, at)
+    fields = _fields_by_json_name(message.DESCRIPTOR)
+    # A slot is a oneof, or a field with its two spellings. Only one name may fill it.
+    name_by_slot: dict[str, str] = {}
+    for name, value in json_input.as_object(document, path, fields).items():
+        if value is None:
+            continue
+        field = fields[name]
+        field_path = json_input.field_path(path, name)
+        slot = (field.containing_oneof or field).name
+        if slot in name_by_slot:
+            raise bad_request(field_path, f"cannot be set together with {name_by_slot[slot]}")
+        name_by_slot[slot] = name
+        _fill_field(message, field, value, field_path)
 
 
 @cache

@@ -60,7 +60,7 @@ class QueueEndpoints:
     def __init__(self, api: BrokerApi, tasks: TaskGroup) -> None:
         self._api = api
         self._tasks = tasks
-        self._waits: dict[asyncio.Timeout, None] = {}
+        self._waits: dict[asyncio.Timeout, None] = {}  # one for each pull, to interrupt it
         self._is_draining = False
 
     def endpoints(self) -> list[JsonEndpoint]:
@@ -84,7 +84,8 @@ class QueueEndpoints:
             raise _draining()
         if context.deadline is not None:
             context.deadline += request.wait_ms / 1000
-        # A client that names its request can fetch the same leases again, so they must remain.
+        # A client that gives a request id can fetch the same leases again, so they must remain.
+        # Otherwise they are released if the response cannot be sent.
         if not request.request_id:
             request.request_id = secrets.token_hex(16)
             exchange.on_undelivered = partial(self._start_release, request, context)
@@ -131,9 +132,8 @@ class QueueEndpoints:
         context = replace(context, deadline=asyncio.get_running_loop().time() + _RELEASE_TIMEOUT_S)
         with contextlib.suppress(RequestRefused):
             response = await self._repeat_pull(request, context)
-            if receipts := [
-                receipt for delivery in response.deliveries for receipt in delivery.receipts
-            ]:
+            receipts = [receipt for part in response.deliveries for receipt in part.receipts]
+            if receipts:
                 settlement = pb.Settlement(receipts=receipts, release=pb.Release())
                 await self._api.settle(pb.AckRequest(settlements=[settlement]), context)
 
@@ -189,8 +189,8 @@ def _settlement(body: JsonObject) -> pb.Settlement:
     settlement = pb.Settlement(
         receipts=[json_input.as_text(one, f"receipts[{at}]") for at, one in enumerate(receipts)]
     )
-    details = getattr(settlement, action)
-    details.SetInParent()
+    details = getattr(settlement, action)  # Each action is a message field of the same name.
+    details.SetInParent()  # selects the action even if it has no fields
     for name in _ACTION_FIELDS:
         if (value := body.get(name)) is None:
             continue

@@ -1,4 +1,8 @@
-"""Implements `GET /topics/{topic}/records`, which returns one page of a Read."""
+"""Implements `GET /topics/{topic}/records`, which returns one page of a topic's records.
+
+`_locate` first finds each partition's start and end. `_fill` then reads between them until the page
+is full. The client continues by passing the response's `next_offsets` as `offsets`.
+"""
 
 from __future__ import annotations
 
@@ -64,9 +68,10 @@ def parse_query(parameters: Iterable[tuple[str, str]]) -> PageQuery:
         elif value:
             given[name] = value
     starts = [name for name in ("start", "start_time_ms", "offsets") if name in given]
-    if len(starts) > 1 or (partitions and "offsets" in given):
-        other = starts[0] if len(starts) > 1 else "partition"
-        raise bad_request(starts[-1], f"cannot be given together with {other}")
+    if len(starts) > 1:
+        raise bad_request(starts[-1], f"cannot be given together with {starts[0]}")
+    if partitions and "offsets" in given:
+        raise bad_request("offsets", "cannot be given together with partition")
     offsets = _offsets(given["offsets"]) if "offsets" in given else {}
     start, last = _start(given)
     return PageQuery(
@@ -117,9 +122,11 @@ def _offsets(text: str) -> dict[int, int]:
 
 @dataclass(slots=True)
 class _RecordPage:
+    """The response being built. The dictionaries and the errors are by partition."""
+
     topic: str
-    next_offsets: dict[int, int] = field(default_factory=dict)
-    ends: dict[int, int] = field(default_factory=dict)  # of the partitions that can be read
+    next_offsets: dict[int, int] = field(default_factory=dict)  # where reading continues
+    ends: dict[int, int] = field(default_factory=dict)  # without failed and completed partitions
     deliveries: list[wire.Delivery] = field(default_factory=list)
     errors: list[tuple[int, errors_pb2.Error]] = field(default_factory=list)
 
@@ -191,18 +198,20 @@ async def _locate(
         request.queries.add(partition=partition)  # Without a start, it asks for the end.
     deadline = asyncio.get_running_loop().time() + _LOCATE_SHARE * (context.time_remaining() or 0)
     results = (await api.admin.list_offsets(request, replace(context, deadline=deadline))).results
+    # The results alternate like the queries: a partition's start, and then its end.
     for partition, first, end in zip(partitions, results[::2], results[1::2], strict=True):
         if failed := [result.error for result in (first, end) if result.HasField("error")]:
             page.errors.append((partition, failed[0]))
             start = query.start_of(partition)
-            if start.HasField("offset"):
+            if start.HasField("offset"):  # The client keeps its position for the next page.
                 page.next_offsets[partition] = start.offset
         else:
             page.ends[partition] = end.offset
             tail = end.offset - query.last if query.last else 0
             page.next_offsets[partition] = max(first.offset, tail)
-    if not page.ends:
-        raise RequestRefused.from_error(page.errors[0][1])
+    if not page.ends:  # Every partition has failed.
+        _, first_error = page.errors[0]
+        raise RequestRefused.from_error(first_error)
 
 
 async def _fill(

@@ -32,6 +32,7 @@ _API_VERSIONS: int = ApiVersionsRequest.API_KEY
 _UNDECODABLE = (ShortRead, IndexError, ValueError)
 
 _HEAD = Struct(">ih")  # size, API key
+_SIZE_BYTES = 4
 _SMALL_CHUNK_BYTES = 4_096
 
 
@@ -60,7 +61,7 @@ class FrameBuffer:
 
     def take(self, size: int) -> memoryview | None:
         """Removes the next frame if it is complete, and returns it without its size."""
-        missing = 4 + size
+        missing = _SIZE_BYTES + size
         if self.size < missing:
             return None
         self.size -= missing
@@ -72,7 +73,8 @@ class FrameBuffer:
                 chunk = chunk[:missing]
             parts.append(chunk)
             missing -= len(chunk)
-        return (parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[4:]
+        frame = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+        return frame[_SIZE_BYTES:]
 
     def clear(self) -> None:
         self.size = 0
@@ -90,7 +92,7 @@ class ParsedRequest(NamedTuple):
     correlation_id: int
     client_id: str
     body: Any
-    elements: int = 0
+    elements: int = 0  # of the decoded arrays, as a measure of the work
     is_long: bool = False
 
 
@@ -102,13 +104,15 @@ def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -
         route = routes.get(key)
         if route is None or not route.min_version <= version <= route.max_version:
             if route is not None and key == _API_VERSIONS:
+                # The answer in version 0 tells the client which versions to use instead.
                 return ParsedRequest(route, 0, correlation_id, "", None)
             raise MalformedRequest(f"version {version} of API {key} is not supported")
-        at = _REQUEST_HEADER.size + max(id_bytes, 0)
+        at = _REQUEST_HEADER.size + max(id_bytes, 0)  # A null client id has the length -1.
         client_id = str(data[_REQUEST_HEADER.size : at], "utf-8", "replace")
         is_flexible = route.request.flexible_version_q(version)
         if is_flexible:
-            at = RequestCheck(data, is_flexible=True).tagged_fields(at) if data[at] else at + 1
+            has_tags = data[at] != 0
+            at = RequestCheck(data, is_flexible=True).tagged_fields(at) if has_tags else at + 1
         if at > len(data):
             raise MalformedRequest("the request header is truncated")
         body: Any = data[at:]

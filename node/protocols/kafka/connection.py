@@ -1,6 +1,10 @@
 """Runs one Kafka connection.
 
 received bytes -> frame -> login -> quota -> handler -> response, in the order of the requests
+
+The base class queues an `Exchange` for each started request, and sends their replies in order. An
+exchange that `is_last` closes the connection. A request waits for the earlier ones, unless their
+routes may overlap. A *bare* frame is a SASL message without a Kafka header.
 """
 
 from __future__ import annotations
@@ -88,25 +92,29 @@ class KafkaConnection(PipelinedConnection):
     def _start_frames(self) -> bool:
         """Starts the complete requests in the buffer. Returns whether the next one has to wait."""
         login = self.login
-        elements = 0
+        elements = 0  # array elements decoded in this turn of the event loop
         while (head := self._frames.head()) is not None:
             if elements > STEP_ELEMENTS:
                 self.intake.yield_turn()
                 return True
-            size, key = head
+            size, api_key = head
             is_bare = self._sasl.is_bare and not login.is_complete
-            route = None if is_bare else self._routes.get(key)
+            route = None if is_bare else self._routes.get(api_key)
             traffic = None if route is None else route.traffic
             if not self.has_turn(overlaps=route is not None and route.overlaps):
                 return True
-            limit = PRODUCE_BYTES_MAX if traffic is Traffic.PRODUCE else REQUEST_BYTES_MAX
             needs_login = route is not None and not route.precedes_login
-            limit = limit if needs_login and login.is_trusted else LOGIN_BYTES_MAX
+            if not (needs_login and login.is_trusted):
+                limit = LOGIN_BYTES_MAX
+            elif traffic is Traffic.PRODUCE:
+                limit = PRODUCE_BYTES_MAX
+            else:
+                limit = REQUEST_BYTES_MAX
             if not 0 < size <= limit:
                 raise MalformedRequest(f"a request of {size} bytes is not within 1 to {limit}")
             if route is not None and needs_login and not login.is_complete:
                 self.run(Exchange(), self._log_in_without_sasl, route)
-                return True
+                return True  # The frame stays in the buffer until the login has ended.
             if not self.admits(traffic, size):
                 return True
             if (frame := self._frames.take(size)) is None:
@@ -207,5 +215,6 @@ def note_membership(client: ClientActivity, request: Any, response: Any) -> None
     if is_leave or response.error_code not in _STILL_A_MEMBER:
         client.groups.pop(request.group_id, None)
     else:
-        is_join = has_epoch or isinstance(request, JoinGroupRequest)
-        client.joined(request.group_id, response.member_id if is_join else request.member_id)
+        is_id_in_response = has_epoch or isinstance(request, JoinGroupRequest)
+        member_id = response.member_id if is_id_in_response else request.member_id
+        client.joined(request.group_id, member_id)

@@ -3,6 +3,9 @@
 Members exchange metadata and assignments as opaque bytes, but the broker needs the topics in them
 for rights and subscriptions. Later versions of both formats only add fields, so a prefix is read.
 As in Kafka, bytes that do not parse are passed on and name no topics.
+
+    metadata:   version, [topic], user data, and from version 1 on the owned [topic, [partition]]
+    assignment: version, [topic, [partition]], user data
 """
 
 from __future__ import annotations
@@ -42,6 +45,12 @@ _SHORT = struct.Struct(">H")
 _COUNT = struct.Struct(">i")
 _OWNED_PER_TOPIC_MAX = 1_024
 
+_FIRST_BATCHED_LEAVE_VERSION = 3
+# The versions of JoinGroup that introduced a feature.
+_FIRST_MEMBER_ID_REQUIRED_VERSION = 4
+_FIRST_NULL_PROTOCOL_VERSION = 7
+_FIRST_SKIP_ASSIGNMENT_VERSION = 9
+
 
 class KafkaGroupMembers(KafkaModule):
     """Translates the classic group protocol."""
@@ -61,7 +70,7 @@ class KafkaGroupMembers(KafkaModule):
             return wire.JoinGroupResponse(
                 error_code=group_code(call, why),
                 generation_id=-1,
-                protocol_name=None if call.version >= 7 else "",
+                protocol_name=None if call.version >= _FIRST_NULL_PROTOCOL_VERSION else "",
                 leader="",
                 member_id=given_id or request.member_id,
                 members=[],
@@ -88,7 +97,7 @@ class KafkaGroupMembers(KafkaModule):
         except FAILURES as why:
             code = KafkaCode.REBALANCE_IN_PROGRESS if _is_loading(why) else group_code(call, why)
             return wire.SyncGroupResponse(error_code=code, assignment=b"")
-        partitions = synced.partitions
+        partitions = synced.partitions  # set if the coordinator, not a member, has assigned them
         return wire.SyncGroupResponse(
             error_code=0,
             protocol_type=synced.protocol_type,
@@ -105,7 +114,8 @@ class KafkaGroupMembers(KafkaModule):
         return wire.HeartbeatResponse(error_code=0)
 
     async def _leave(self, call: KafkaCall, request: Any) -> Any:
-        if call.version < 3:
+        is_single = call.version < _FIRST_BATCHED_LEAVE_VERSION
+        if is_single:
             claims = [MemberClaim(request.member_id)]
         else:
             claims = await call.rows(
@@ -121,9 +131,7 @@ class KafkaGroupMembers(KafkaModule):
             row(member_id=claim.member_id, group_instance_id=claim.instance_id, error_code=code)
             for claim, code in zip(claims, codes, strict=True)
         ]
-        return wire.LeaveGroupResponse(
-            error_code=codes[0] if call.version < 3 else 0, members=members
-        )
+        return wire.LeaveGroupResponse(error_code=codes[0] if is_single else 0, members=members)
 
 
 def _is_loading(why: Failure) -> bool:
@@ -138,9 +146,10 @@ def _claim(request: Any) -> MemberClaim:
 async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
     protocols = {one.name: bytes(one.metadata) for one in request.protocols}
     is_consumer = request.protocol_type == CONSUMER_PROTOCOL_TYPE
-    is_read = is_consumer and len(protocols) <= GROUP_PROTOCOLS_MAX
+    is_parsed = is_consumer and len(protocols) <= GROUP_PROTOCOLS_MAX
+    parsed_metadata = list(protocols.values()) if is_parsed else []
     topics: set[str] = set()
-    for metadata in protocols.values() if is_read else ():
+    for metadata in parsed_metadata:
         topics.update(subscribed_topics(metadata))
         if len(topics) > GROUP_TOPICS_MAX:
             text = f"a consumer group can use {GROUP_TOPICS_MAX} topics at most"
@@ -157,27 +166,30 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
         protocol_type=request.protocol_type,
         protocols=protocols,
         topics=tuple(sorted(topics)),
-        owned=owned_partitions(next(iter(protocols.values()), b"")) if is_read else {},
-        requires_member_id=call.version >= 4,
+        owned=owned_partitions(parsed_metadata[0]) if parsed_metadata else {},
+        requires_member_id=call.version >= _FIRST_MEMBER_ID_REQUIRED_VERSION,
     )
 
 
 def _join_response(joined: GroupJoined, version: int) -> Any:
-    # A restarted static leader that cannot be told to skip the assignment must not know it leads.
-    is_hidden = bool(joined.replaced_leader_id) and version < 9
+    # A static leader that has restarted must not assign the partitions again. An older client
+    # cannot be told so. It is given its former id as the leader's, and then acts as a follower.
+    acts_as_follower = bool(joined.replaced_leader_id) and version < _FIRST_SKIP_ASSIGNMENT_VERSION
     return wire.JoinGroupResponse(
         error_code=0,
         generation_id=joined.generation,
         protocol_type=joined.protocol_type,
         protocol_name=joined.protocol,
-        leader=joined.replaced_leader_id if is_hidden else joined.leader_id,
-        skip_assignment=bool(joined.replaced_leader_id) and not is_hidden,
+        leader=joined.replaced_leader_id if acts_as_follower else joined.leader_id,
+        skip_assignment=bool(joined.replaced_leader_id) and not acts_as_follower,
         member_id=joined.member_id,
         members=[
             wire.JoinGroupResponse.JoinGroupResponseMember(
-                member_id=one.member_id, group_instance_id=one.instance_id, metadata=one.metadata
+                member_id=member.member_id,
+                group_instance_id=member.instance_id,
+                metadata=member.metadata,
             )
-            for one in (() if is_hidden else joined.members)
+            for member in (() if acts_as_follower else joined.members)
         ],
     )
 
@@ -197,7 +209,7 @@ def owned_partitions(metadata: bytes) -> dict[str, frozenset[int]]:
     reader = _Reader(metadata)
     with suppress(struct.error):
         if reader.number(_VERSION) >= 1:
-            list(reader.topics(has_partitions=False))
+            list(reader.topics(has_partitions=False))  # skips the subscribed topics
             reader.skip_user_data()
             # The cut bounds the work. No topic has that many partitions.
             owned = reader.topics(has_partitions=True)

@@ -1,4 +1,9 @@
-"""Serves OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
+"""Serves OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete.
+
+Requests use Kafka's topic names, whereas a `PartitionName` is the broker's full topic name with an
+index. A `MemberClaim` is the member and generation that the coordinator checks. `call.rows` and
+`call.pace` let other tasks run during a long request.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,7 @@ _BATCH_PARTITIONS = 5_000
 _FIRST_BEGINNING_VERSION = 5
 _FIRST_BATCHED_VERSION = 8  # of OffsetFetch
 _FIRST_EPOCH_VERSION = 9  # of OffsetCommit and OffsetFetch
+_FIRST_STABLE_VERSION = 7  # of OffsetFetch, which can then report UNSTABLE_OFFSET_COMMIT
 _RETRIABLE = (
     KafkaCode.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaCode.COORDINATOR_NOT_AVAILABLE,
@@ -84,6 +90,8 @@ class KafkaGroupOffsets(KafkaModule):
     async def _write(
         self, call: KafkaCall, request: Any, claim: MemberClaim, enlist: Enlist | None = None
     ) -> _Failures:
+        """Commits the offsets, and returns why partitions have failed. In a transaction, `enlist`
+        adds their partitions to it."""
         group = request.group_id
         offsets = await _offsets_of(call, request)
         failures: dict[PartitionName, Failure] = {}
@@ -130,44 +138,38 @@ class KafkaGroupOffsets(KafkaModule):
 
     async def _fetch(self, call: KafkaCall, request: Any) -> Any:
         if call.version < _FIRST_BATCHED_VERSION:
-            entry = OffsetFetchResponse.OffsetFetchResponseTopic
-            kinds = entry, entry.OffsetFetchResponsePartition
-            code, topics = await self._fetch_group(call, request, request.require_stable, kinds)
+            topic_class = OffsetFetchResponse.OffsetFetchResponseTopic
+            classes = topic_class, topic_class.OffsetFetchResponsePartition
+            code, topics = await self._fetch_group(call, request, request.require_stable, classes)
             return OffsetFetchResponse(error_code=code, topics=topics)
-        group = OffsetFetchResponse.OffsetFetchResponseGroup
+        group_class = OffsetFetchResponse.OffsetFetchResponseGroup
         groups = []
-        entry = group.OffsetFetchResponseTopics
-        kinds = entry, entry.OffsetFetchResponsePartitions
+        topic_class = group_class.OffsetFetchResponseTopics
+        classes = topic_class, topic_class.OffsetFetchResponsePartitions
         # A group that is named twice is answered once, since each answer can be large.
         for asked in {one.group_id: one for one in request.groups}.values():
-            code, topics = await self._fetch_group(call, asked, request.require_stable, kinds)
-            groups.append(group(group_id=asked.group_id, topics=topics, error_code=code))
+            code, topics = await self._fetch_group(call, asked, request.require_stable, classes)
+            groups.append(group_class(group_id=asked.group_id, topics=topics, error_code=code))
             await call.pace(10)
         return OffsetFetchResponse(groups=groups)
 
     async def _fetch_group(
-        self, call: KafkaCall, request: Any, requires_stable: bool, kinds: tuple[Any, Any]
+        self, call: KafkaCall, request: Any, requires_stable: bool, classes: tuple[Any, Any]
     ) -> tuple[KafkaCode, list[Any]]:
-        """Returns one group's error code and topics. `kinds` are the version's response classes."""
-        topic_class, partition_class = kinds
+        """Returns one group's error code and topics, built with the version's `classes`."""
+        topic_class, partition_class = classes
         asked = await call.merged((t.name, t.partition_indexes) for t in request.topics or ())
         names = await call.rows((_full_name(name), n) for name in asked for n in asked[name])
         code = KafkaCode.NONE
         try:
             offsets, failures = await self._read(call, request, names)
             codes = dict(await call.rows((n, group_code(call, why)) for n, why in failures.items()))
-            # These offsets have a commit pending in an open transaction.
-            for staged in [name for name, offset in offsets.items() if not offset.is_stable]:
-                if requires_stable:
-                    offsets[staged] = _NO_OFFSET
-                    codes[staged] = KafkaCode.UNSTABLE_OFFSET_COMMIT
-                elif offsets[staged].offset < 0:
-                    del offsets[staged]
+            _hide_unstable(offsets, codes, requires_stable=requires_stable)
         except FAILURES as why:
             code = group_code(call, why)
             offsets = {}
             codes = dict.fromkeys(names, _partition_code(code, call.version))
-        if request.topics is None:
+        if request.topics is None:  # This asks for every partition that has an offset.
             for full_name, partition in offsets:
                 if (name := kafka_name(full_name)) is not None:
                     asked.setdefault(name, {})[partition] = None
@@ -190,6 +192,22 @@ class KafkaGroupOffsets(KafkaModule):
         return code, topics
 
 
+def _hide_unstable(
+    offsets: dict[PartitionName, CommittedOffset],
+    codes: dict[PartitionName, KafkaCode],
+    *,
+    requires_stable: bool,
+) -> None:
+    """Edits the results of the partitions that have a commit pending in an open transaction."""
+    unstable = [name for name, offset in offsets.items() if not offset.is_stable]
+    for name in unstable:
+        if requires_stable:
+            offsets[name] = _NO_OFFSET
+            codes[name] = KafkaCode.UNSTABLE_OFFSET_COMMIT
+        elif offsets[name].offset < 0:  # The pending commit is the partition's first.
+            del offsets[name]
+
+
 def _as_generations(failures: _Failures) -> _Failures:
     """Replaces STALE_MEMBER_EPOCH, which only OffsetCommit 9 and later can report."""
     replaced = dict(failures)
@@ -201,7 +219,8 @@ def _as_generations(failures: _Failures) -> _Failures:
 
 
 def _batches(names: Sequence[PartitionName]) -> Iterable[Sequence[PartitionName]]:
-    """Divides a request, because the coordinator checks the partitions of a call all at once."""
+    """Divides a request, because the coordinator checks the partitions of a call all at once. An
+    empty request gives one empty batch, so that the group is still checked."""
     return (
         names[at : at + _BATCH_PARTITIONS] for at in range(0, len(names) or 1, _BATCH_PARTITIONS)
     )
@@ -216,7 +235,7 @@ def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
     """
     if code not in _RETRIABLE:
         return code
-    if version >= 7:
+    if version >= _FIRST_STABLE_VERSION:
         # librdkafka finds the coordinator because of the group's code, and retries because of this.
         return KafkaCode.UNSTABLE_OFFSET_COMMIT
     # aiokafka does not retry COORDINATOR_NOT_AVAILABLE here.

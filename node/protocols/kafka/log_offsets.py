@@ -1,4 +1,9 @@
-"""Serves ListOffsets and DeleteRecords."""
+"""Serves ListOffsets and DeleteRecords.
+
+ListOffsets finds the first record at or after a timestamp; a negative timestamp selects a special
+offset instead. In responses, -1 means "none". `name` is Kafka's name of a topic, and `topic` is its
+full name in the broker.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +32,10 @@ from quorumq.v1 import messaging_pb2 as pb
 # The special timestamps of ListOffsets.
 LATEST = -1
 EARLIEST = -2
-MAX_TIMESTAMP = -3
-EARLIEST_LOCAL = -4
-LATEST_TIERED = -5
-EARLIEST_PENDING_UPLOAD = -6
+MAX_TIMESTAMP = -3  # the record with the highest timestamp
+EARLIEST_LOCAL = -4  # the first record on local disks
+LATEST_TIERED = -5  # the last record in the remote store
+EARLIEST_PENDING_UPLOAD = -6  # the first record that is not yet in the remote store
 _FIRST_VERSIONS = {
     MAX_TIMESTAMP: 7,
     EARLIEST_LOCAL: 8,
@@ -80,12 +85,13 @@ class KafkaLogOffsets(KafkaModule):
         if time_ms < EARLIEST and call.version < _FIRST_VERSIONS.get(time_ms, inf):
             text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
             raise RequestRefused("FEATURE_NOT_ENABLED", text)
-        if time_ms <= EARLIEST_LOCAL:
+        if time_ms in (EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD):
             return await self._find_tier_boundary(call, name, partition, time_ms), -1
         if time_ms == MAX_TIMESTAMP:
             asked = admin.GetRecordRequest(topic=topic, partition=partition)
             newest = await self._api.log_reading.newest_created(asked, call.context)
             time_ms = newest.time_ms
+        # A query without a start finds the end of the partition.
         query = admin.OffsetQuery(partition=partition, include_uncommitted=not is_committed)
         if time_ms == EARLIEST:
             query.start.earliest.SetInParent()
@@ -101,8 +107,10 @@ class KafkaLogOffsets(KafkaModule):
         self, call: KafkaCall, name: str, partition: int, which: int
     ) -> int:
         """Answers EARLIEST_LOCAL, LATEST_TIERED and EARLIEST_PENDING_UPLOAD. A record is either
-        local or remote, so all three follow from the first local offset."""
-        query = admin.OffsetQuery(partition=partition)  # The end is found without the store.
+        local or remote, so all three follow from `local_offset`: the first local offset, or 0 if
+        nothing is remote."""
+        # Any query reports that offset, and one for the end does not read the remote store.
+        query = admin.OffsetQuery(partition=partition)
         result = await self._ask(call, topic_name(name), query, pb.TIME_BY_APPENDED)
         if which == LATEST_TIERED:
             return result.local_offset - 1
@@ -168,10 +176,12 @@ async def _by_topic(
         return await answer(*pair)
 
     answers = iter(await ask_all(asked, ask))
+    # The answers are in the order of the request, so each topic takes the next few.
     return ((topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics)
 
 
 def checked_name(name: str, partition: int) -> str:
+    """Returns the topic's full name. An invalid name or partition is refused as not found."""
     if partition < 0:
         raise RequestRefused("PARTITION_NOT_FOUND", f"there is no partition {partition}")
     try:

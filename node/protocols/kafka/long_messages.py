@@ -51,19 +51,20 @@ class RequestDecoder:
         return kind(version=version, **fields)
 
     def _element(self, array: Any) -> Steps[Any]:
-        inner = array.array_of
+        """Decodes the next element in one call, or field by field if it is itself too long."""
+        schema = array.array_of
         check = self._check
         start = self._at
         yield _ELEMENT_US
         if not array.is_struct_array():
-            return self._value(inner, is_element=True)
-        before = check.elements
+            return self._value(schema, is_element=True)
+        elements_before = check.elements
         try:
-            self._at = check.struct(inner, self._version, start, is_nested=True)
+            self._at = check.struct(schema, self._version, start, is_nested=True)
         except LongStruct:
-            return (yield from self.steps(inner, inner.data_class, is_nested=True))
-        yield _ELEMENT_US * (check.elements - before)
-        decode = inner.compiled_decode_from(self._version, self._is_flexible, self._is_flexible)
+            return (yield from self.steps(schema, schema.data_class, is_nested=True))
+        yield _ELEMENT_US * (check.elements - elements_before)
+        decode = schema.compiled_decode_from(self._version, self._is_flexible, self._is_flexible)
         return decode(self._data[start : self._at], 0)[0]
 
     def _value(self, field: Any, *, is_element: bool = False) -> Any:
@@ -105,17 +106,17 @@ class ResponseEncoder:
             struct.tagged_fields(version).encode_into(item, out, version=version)
 
     def _element(self, array: Any, element: Any) -> Steps[None]:
-        inner = array.array_of
+        schema = array.array_of
         version = self._version
         is_flexible = self._is_flexible
         count = count_elements(element) if array.is_struct_array() else 0
         yield _ELEMENT_US * (1 + min(count, STEP_ELEMENTS))
         if not array.is_struct_array():
-            inner.encode_into(element, self._out, version, is_flexible)
+            schema.encode_into(element, self._out, version, is_flexible)
         elif count > STEP_ELEMENTS:
-            yield from self._struct(inner, element)
+            yield from self._struct(schema, element)
         else:
-            inner.compiled_encode_into(version, is_flexible, is_flexible)(element, self._out)
+            schema.compiled_encode_into(version, is_flexible, is_flexible)(element, self._out)
         if self._out.pos >= _PART_BYTES:
             self._end_part()
 
@@ -124,7 +125,7 @@ class ResponseEncoder:
         self._out.reset()
 
 
-# For each message class, the fields that are or contain arrays: (name, is_struct, is_nested).
+# A cache of each class's fields that are or contain arrays: (name, is_struct, has_inner_arrays).
 _ARRAYS: dict[type, list[tuple[str, bool, bool]]] = {}
 
 
@@ -142,14 +143,14 @@ def count_elements(item: Any, count: int = 0) -> int:
             for name, field in item._struct.fields.items()
             if field.is_array() or _has_arrays(field)
         ]
-    for name, is_struct, is_nested in arrays:
+    for name, is_struct, has_inner_arrays in arrays:
         if is_struct:
             if (inner := getattr(item, name)) is not None:
                 count = count_elements(inner, count)
             continue
         elements = getattr(item, name) or ()
         count += len(elements)
-        if not is_nested:
+        if not has_inner_arrays:
             continue
         for element in elements:
             if count > STEP_ELEMENTS:

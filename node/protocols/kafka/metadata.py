@@ -3,6 +3,8 @@
 Every node serves every partition, so the leader is only the cheapest choice. A client asks again at
 once when it loses a connection, but then only about once a second. The first answer after a failure
 therefore waits briefly for the election, and names no leader that this node knows to be gone.
+
+A node is *cut off* while it cannot reach a majority. It then lists all nodes, reachable or not.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class MetadataRequests(KafkaModule):
         """`brokers` are those of `kafka_listen`, which include those of every other listener."""
         super().__init__(server)
         self._brokers = brokers
-        self._response_count = 0
+        self._response_count = 0  # rotates the choice of `_substitute_leader`
         self._listed_until: dict[int, float] = {}  # by node id
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -58,6 +60,7 @@ class MetadataRequests(KafkaModule):
         self._server.tasks.start(self._watch_brokers(), name="brokers")
 
     async def _watch_brokers(self) -> None:
+        """Keeps `_listed_until` current while no client asks."""
         async for _ in every(1.0, at_once=True):
             self._listed_brokers(self._brokers)
 
@@ -72,14 +75,7 @@ class MetadataRequests(KafkaModule):
     async def _metadata(self, call: KafkaCall, request: Any) -> Any:
         election = Deadline(ELECTION_WAIT_S)
         call.limit_time(int(ELECTION_WAIT_S * 1000))
-        rows: list[Any] = []
-        topics: Mapping[str, Topic | KafkaCode]
-        if request.topics is None or (call.version == 0 and not request.topics):
-            topics = await visible_topics(self._topology, call)
-        else:
-            topics = await self._find(call, await self._names(call, request.topics, rows))
-            if request.allow_auto_topic_creation and self._config.kafka_auto_create_topics:
-                topics = await self._create_missing(call, topics)
+        topics, rows = await self._requested_topics(call, request)
         for topic in topics.values():
             if isinstance(topic, Topic) and election.left_s():
                 await self._topology.await_leaders(topic, election)
@@ -112,20 +108,34 @@ class MetadataRequests(KafkaModule):
             response.authorized_operations = await allowed_operations(self._security, call, None)
         return response
 
-    async def _names(self, call: KafkaCall, asked: list[Any], rows: list[Any]) -> list[str]:
-        """Returns the names that are asked for, and adds a row for each unknown topic id."""
+    async def _requested_topics(
+        self, call: KafkaCall, request: Any
+    ) -> tuple[Mapping[str, Topic | KafkaCode], list[Any]]:
+        """Returns the topic or the error for each name, and the rows for unknown topic ids."""
+        asks_for_all = request.topics is None or (call.version == 0 and not request.topics)
+        if asks_for_all:
+            return await visible_topics(self._topology, call), []
+        names, error_rows = await self._names(call, request.topics)
+        topics = await self._find(call, names)
+        if request.allow_auto_topic_creation and self._config.kafka_auto_create_topics:
+            topics = await self._create_missing(call, topics)
+        return topics, error_rows
+
+    async def _names(self, call: KafkaCall, asked: list[Any]) -> tuple[list[str], list[Any]]:
+        """Returns the names that are asked for, and an error row for each unknown topic id."""
+        rows: list[Any] = []
         names = [topic.name for topic in asked if topic.name is not None and not topic.topic_id]
         if len(names) < len(asked):
-            known = await names_by_uuid(self._topology, call)
+            names_by_id = await names_by_uuid(self._topology, call)
             for topic in asked:
-                if topic.topic_id in known:
-                    names.append(known[topic.topic_id])
+                if topic.topic_id in names_by_id:
+                    names.append(names_by_id[topic.topic_id])
                 elif topic.topic_id or topic.name is None:
                     code = call.fail(KafkaCode.UNKNOWN_TOPIC_ID)
                     name = None if call.version >= 12 else ""
                     rows.append(_TopicRow(error_code=code, name=name, topic_id=topic.topic_id))
                 await call.pace()
-        return names
+        return names, rows
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:
         topics = await find_topics(

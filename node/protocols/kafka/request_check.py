@@ -3,7 +3,9 @@
 Its decoder trusts counts and lengths, accepts null anywhere, and copies the rest of the request for
 each section of tagged fields. This check follows the same schemas and allocates nothing.
 
-Each schema is compiled once into a plan: a tuple of `_Step`s that skip its fields.
+Each schema is compiled once into a plan: a tuple of `_Step`s that skip its fields. `struct` and
+`field` are kafka-python's schema objects, and `at` is a position in the request. A *flexible*
+version of an API has varint lengths, and tagged fields at the end of each structure.
 """
 
 from __future__ import annotations
@@ -43,13 +45,17 @@ class _Step(NamedTuple):
 
 
 class RequestCheck:
-    """Walks over one request. Its methods return the next position, or raise MalformedRequest."""
+    """Walks over one request. Its methods return the next position, or raise MalformedRequest.
+
+    `struct` checks a whole structure. If that is too long for one step, the caller goes through its
+    fields with `value` and `array_length`, and finishes with `end_of`.
+    """
 
     def __init__(self, data: memoryview, *, is_flexible: bool) -> None:
         self.elements = 0
         self._data = data
         self._is_flexible = is_flexible
-        self._elements_max = STEP_ELEMENTS
+        self._elements_max = STEP_ELEMENTS  # LongStruct is raised when `elements` exceeds this.
         self._copied = 0  # the bytes that the decoder will copy for tagged fields, at most
 
     def struct(self, struct: Any, version: int, at: int = 0, *, is_nested: bool = False) -> int:
@@ -81,8 +87,9 @@ class RequestCheck:
     def end_of(self, struct: Any, version: int, at: int, *, is_nested: bool) -> int:
         """Checks what follows the last field of a structure."""
         self._elements_max = ELEMENTS_MAX
-        last = _plan(struct, version, self._is_flexible, is_nested)[-1]
-        return self._checked((last._replace(fixed=0),), at)
+        tags_step = _plan(struct, version, self._is_flexible, is_nested)[-1]
+        # The caller has already passed the fixed-size fields before the tags.
+        return self._checked((tags_step._replace(fixed=0),), at)
 
     def _checked(self, steps: tuple[_Step, ...], at: int) -> int:
         try:
@@ -112,7 +119,8 @@ class RequestCheck:
         for fixed, kind, is_nullable, inner, known_tags in steps:
             at += fixed
             if kind == "tags":
-                at = self.tagged_fields(at, known_tags) if self._data[at] else at + 1
+                has_tags = self._data[at] != 0
+                at = self.tagged_fields(at, known_tags) if has_tags else at + 1
             elif kind:
                 length, at = self._length(kind, at)
                 if length < 0:
@@ -131,7 +139,7 @@ class RequestCheck:
     def _length(self, kind: str, at: int) -> tuple[int, int]:
         if self._is_flexible:
             length, at = self._varint(at)
-            return length - 1, at
+            return length - 1, at  # On the wire, 0 stands for null.
         prefix = _INT16 if kind == "string" else _INT32
         return prefix.unpack_from(self._data, at)[0], at + prefix.size
 
@@ -176,9 +184,11 @@ def _plan(struct: Any, version: int, is_flexible: bool, is_nested: bool) -> tupl
 def _step(field: Any, version: int, is_flexible: bool, is_element: bool = False) -> _Step:
     is_nullable = field.nullable_for_version_q(version) and not is_element
     if field.is_struct_array():
-        return _Step(0, "array", is_nullable, _plan(field.array_of, version, is_flexible, True))
+        element_plan = _plan(field.array_of, version, is_flexible, is_nested=True)
+        return _Step(0, "array", is_nullable, element_plan)
     if field.is_array():
-        return _Step(0, "array", is_nullable, (_step(field.array_of, version, is_flexible, True),))
+        element_step = _step(field.array_of, version, is_flexible, is_element=True)
+        return _Step(0, "array", is_nullable, (element_step,))
     if field.type_str in ("string", "bytes", "records"):
         return _Step(0, field.type_str, is_nullable)
     return _Step(_SIZES[field.type_str])

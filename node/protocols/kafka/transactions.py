@@ -35,6 +35,7 @@ _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
 
 logger = logging.getLogger(__name__)
 
+# The codes for the reasons that a retry cannot cure.
 _FINAL = {
     **dict.fromkeys(DENIED, KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
     # Every client gives up at this code, whereas some retry UNSUPPORTED_VERSION for ever.
@@ -66,6 +67,7 @@ class KafkaTransactions(KafkaModule):
 
     def __init__(self, server: ProtocolServer) -> None:
         super().__init__(server)
+        # By `KafkaCall.closed`, which identifies a connection. An entry ends with its connection.
         self._joined: WeakKeyDictionary[asyncio.Future[None], _Joined] = WeakKeyDictionary()
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -78,7 +80,7 @@ class KafkaTransactions(KafkaModule):
     async def _init_producer_id(self, call: KafkaCall, request: Any) -> Any:
         response = wire.InitProducerIdResponse
         try:
-            if request.transactional_id is None:
+            if request.transactional_id is None:  # The producer is only idempotent.
                 token = await self._api.log_writing.open_producer(call.context)
                 return response(error_code=0, producer_id=token, producer_epoch=0)
             if (request.producer_id < 0) != (request.producer_epoch < 0):
@@ -102,16 +104,19 @@ class KafkaTransactions(KafkaModule):
         """Adds all partitions or none."""
         producer = _producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
         topics = request.v3_and_below_topics
-        codes, names = await self._check_partitions(call, topics)
-        others = KafkaCode.OPERATION_NOT_ATTEMPTED
-        if not codes:
+        errors, names = await self._check_partitions(call, topics)
+        default_code = KafkaCode.OPERATION_NOT_ATTEMPTED
+        if not errors:
             transactional_id = request.v3_and_below_transactional_id
-            others = await self._enlist(call, transactional_id, producer, names)
+            default_code = await self._enlist(call, transactional_id, producer, names)
         row = _AddedTopic.AddPartitionsToTxnPartitionResult
         results = []
         for topic in topics:
             partitions = await call.rows(
-                row(partition_index=n, partition_error_code=codes.get((topic.name, n), others))
+                row(
+                    partition_index=n,
+                    partition_error_code=errors.get((topic.name, n), default_code),
+                )
                 for n in topic.partitions
             )
             results.append(_AddedTopic(name=topic.name, results_by_partition=partitions))
@@ -152,6 +157,7 @@ class KafkaTransactions(KafkaModule):
         producer: ProducerEpoch,
         names: list[tuple[str, int]],
     ) -> KafkaCode:
+        """Adds partitions to the producer's transaction, and remembers it for EndTxn."""
         try:
             ref = await self._transactions.join(transactional_id, producer, names, call.context)
         except RequestRefused as refused:
@@ -162,7 +168,7 @@ class KafkaTransactions(KafkaModule):
     async def _end(self, call: KafkaCall, request: Any) -> Any:
         raises_epoch = call.version >= _FIRST_BUMPING_VERSION
         joined = self._joined.get(call.closed)
-        number = 0
+        number = 0  # whichever transaction is the current one
         if not raises_epoch and joined is not None and joined.producer == producer_of(request):
             number = joined.number
         try:
@@ -176,6 +182,7 @@ class KafkaTransactions(KafkaModule):
             )
         except RequestRefused as refused:
             if refused.reason == "OPERATION_CONFLICT":
+                # A later transaction has begun. If the client retries, it means that one.
                 self._joined.pop(call.closed, None)
             code = _failure(call, refused)
             return wire.EndTxnResponse(error_code=code, producer_id=-1, producer_epoch=-1)
@@ -187,7 +194,7 @@ def producer_of(request: Any) -> ProducerEpoch:
 
 
 def _producer(producer_id: int, epoch: int) -> ProducerEpoch:
-    """No transactional id has the producer id 0, so that stands for negative numbers."""
+    """Maps a negative id or epoch to the producer id 0, which no transactional id has."""
     is_valid = min(producer_id, epoch) >= 0
     return ProducerEpoch(producer_id, epoch) if is_valid else ProducerEpoch(0, 0)
 

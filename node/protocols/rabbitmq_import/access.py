@@ -27,10 +27,12 @@ _RIGHTS_OF_ACTION = {
     **{ACTIONS[name]: ("read",) for name in ("consume", "read")},
     **{ACTIONS[name]: ("configure",) for name in ("create", "delete")},
 }
-_EVERYTHING = re.compile(r"\^?\.[*+]\$?")
+_EVERYTHING = re.compile(r"\^?\.[*+]\$?")  # `.*` or `.+`, with or without anchors
 # An unescaped dot is taken as a dot, which is what people mean and allows less.
 _LITERAL = r"(?:[A-Za-z0-9_-]|\\[.-]|\.(?![*+]))+"
+# One alternative: the name `^jobs$`, or the prefix `^jobs` or `^jobs.*`.
 _BRANCH = re.compile(rf"\^(?P<name>{_LITERAL})(?P<end>\$|\.\*\$?|)")
+# An expression with a single group of alternatives, such as `^app-(a|b)$`.
 _GROUP = re.compile(r"(?P<before>[^()|]*)\((?:\?:)?(?P<choices>[^()]*)\)(?P<after>[^()|]*)")
 _GRANT_ADVICE = "Rewrite it in a form such as ^(jobs|orders-.*)$."
 PASSWORD_ADVICE = "Run `quorumq user password`."
@@ -41,7 +43,9 @@ def patterns_of(expression: str) -> list[str] | None:
     `orders.**`. Returns None if that is impossible."""
     branches = expression.split("|")
     if group := _GROUP.fullmatch(expression):  # `^(a|b)$` becomes `^a$` and `^b$`.
-        if group["after"].startswith(("*", "+", "?", "{")) or group["before"].endswith("\\"):
+        is_repeated = group["after"].startswith(("*", "+", "?", "{"))
+        is_escaped = group["before"].endswith("\\")
+        if is_repeated or is_escaped:
             return None
         branches = [group["before"] + one + group["after"] for one in group["choices"].split("|")]
     patterns = []
@@ -50,12 +54,12 @@ def patterns_of(expression: str) -> list[str] | None:
             patterns.append("*")
         elif match := _BRANCH.fullmatch(branch):
             name = match["name"].replace("\\", "")
-            if escape(name) != name:
+            if escape(name) != name:  # The broker stores such a name in another spelling.
                 return None
             # Without a dot, escaping does not affect a prefix, and older nodes know only `*`.
             wildcard = "**" if "." in name else "*"
             patterns.append(name if match["end"] == "$" else name + wildcard)
-        elif branch not in ("", "^$"):
+        elif branch not in ("", "^$"):  # These two grant nothing.
             return None
     return patterns
 
@@ -70,7 +74,8 @@ class TranslatedPermission(NamedTuple):
     gaps: list[tuple[str, str]]
 
     def replaces(self, entry: AclEntry) -> bool:
-        """Deny entries, and those on the cluster or on all namespaces, belong to no permission."""
+        """Returns whether setting this permission supersedes an existing entry. Deny entries, and
+        those on the cluster or on all namespaces, always stay."""
         is_own = entry.principal == self.user and not entry.deny
         return is_own and entry.topic.startswith(f"{self.namespace}/")
 

@@ -1,4 +1,9 @@
-"""Applies an `ImportPlan` to a cluster through the `Planner`, and reports each item's outcome."""
+"""Applies an `ImportPlan` to a cluster through the `Planner`, and reports each item's outcome.
+
+The plan holds the contents of a RabbitMQ definitions file. `Planner.converge` compares wanted
+objects with existing ones, makes the changes, and records them and any refusals by `Item`. As the
+report uses RabbitMQ's names, those items have a virtual host in place of their namespace.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +102,8 @@ class TopologyImporter:
             self._fill_report()
 
     async def _refuse_during_upgrade(self) -> None:
-        """Older nodes lack dotted prefixes, so a user would lose its rights and get no new ones."""
+        """Raises FeatureNotEnabled if the plan grants a prefix like `orders.**` while older nodes
+        lack those. A user would otherwise lose its rights and get no new ones."""
         entries = (entry for one in self.plan.permissions.values() for entry in one.entries)
         dotted = next((entry for entry in entries if is_given_prefix(entry.topic)), None)
         if dotted is None:
@@ -119,6 +125,7 @@ class TopologyImporter:
         queues = await self._existing_queues()
         policies = PolicyImporter(self.client.policies, self.plan, self.report, planner)
         await policies.store()  # A policy may choose the replicas of a new queue.
+        # The values of a policy that could not be stored are folded into the matching resources.
         new_exchanges = []
         new_queues = []
         async for exchange in PacedItems(self.plan.exchanges, _ITEMS_PER_TURN):
@@ -133,11 +140,18 @@ class TopologyImporter:
         await planner.converge(exchange_kind, exchange_kind.by_key(exchanges), new_exchanges)
         queue_kind = DeclaredQueues(routing, self.report, self.redeclare)
         await planner.converge(queue_kind, queue_kind.by_key(queues), new_queues)
-        usable = {Item("exchange", one.namespace, one.name) for one in exchanges}
-        usable.update(Item("queue", one.namespace, one.name) for one in queues)
-        usable |= self._in_namespaces(item for item, _ in planner.changes if item.namespace)
+        await self._import_bindings(self._bindable(exchanges, queues))
+
+    def _bindable(
+        self, old_exchanges: Iterable[ExchangeInfo], old_queues: Iterable[QueueInfo]
+    ) -> set[Item]:
+        """Returns what existed or has been imported, except for what conflicts with the file."""
+        planner = self._planner
+        existing = {Item("exchange", info.namespace, info.name) for info in old_exchanges}
+        existing.update(Item("queue", info.namespace, info.name) for info in old_queues)
+        imported = self._in_namespaces(item for item, _ in planner.changes if item.namespace)
         conflicts = (item for item, error in planner.refusals if isinstance(error, Conflict))
-        await self._import_bindings(usable - self._in_namespaces(conflicts))
+        return (existing | imported) - self._in_namespaces(conflicts)
 
     def _in_namespaces(self, items: Iterable[Item]) -> set[Item]:
         """Replaces the virtual host in each item with its namespace."""
@@ -147,21 +161,21 @@ class TopologyImporter:
         """Returns the replicated queues that have a name which occurs in the file."""
         names = {planned.item.name for planned in self.plan.queues}
         names.update(one.binding.queue for one in self.plan.bindings if one.binding.queue)
-        found = []
-        for some in slices(sorted(names), PAGE_SIZE_MAX):
-            found += await self.client.routing.list_queues(names=some)
-        return [one for one in found if one.topic]
+        queues = []
+        for page in slices(sorted(names), PAGE_SIZE_MAX):
+            queues += await self.client.routing.list_queues(names=page)
+        return [queue for queue in queues if queue.topic]
 
     async def _import_bindings(self, usable: set[Item]) -> None:
         kind = BindingKind(self.client.routing)
         existing = PacedItems(await self.client.routing.list_bindings(), _ITEMS_PER_TURN)
-        known = {kind.key(binding): binding async for binding in existing}
+        existing_by_key = {kind.key(binding): binding async for binding in existing}
         wanted = [
             (Item(*planned.item), planned.binding)
             async for planned in PacedItems(self.plan.bindings, _ITEMS_PER_TURN)
-            if kind.key(planned.binding) in known or self._has_ends(planned, usable)
+            if kind.key(planned.binding) in existing_by_key or self._has_ends(planned, usable)
         ]
-        await self._planner.converge(kind, known, wanted)
+        await self._planner.converge(kind, existing_by_key, wanted)
 
     def _has_ends(self, planned: PlannedBinding, usable: set[Item]) -> bool:
         """Returns whether the binding's source and destination exist, and reports it if not."""
@@ -192,7 +206,8 @@ class TopologyImporter:
             if item.name in kind.ignored_hashes:
                 problem = "The password is not imported, because a node runs an older version."
                 self.report.note(item, problem, "Upgrade all nodes and import again.")
-        return {*current, *(item.name for item, _ in self._planner.changes if item.kind == "user")}
+        imported = (item.name for item, _ in self._planner.changes if item.kind == "user")
+        return {*current, *imported}
 
     async def _import_permissions(self, users: set[Hashable]) -> None:
         security = self.client.security
@@ -204,7 +219,8 @@ class TopologyImporter:
             if item.name not in users:
                 self.report.skip(item, "The user was not imported.", "Create it and import again.")
                 continue
-            if any(one.cluster or one.topic == "*/*" for one in entries[item.name] if not one.deny):
+            grants = (entry for entry in entries[item.name] if not entry.deny)
+            if any(grant.cluster or grant.topic == "*/*" for grant in grants):
                 problem = "The user keeps its rights on the cluster or on all namespaces."
                 self.report.note(item, problem, "`quorumq acl revoke` removes them.")
             current = filter(permission.replaces, entries[item.name])

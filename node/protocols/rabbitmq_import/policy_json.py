@@ -1,6 +1,8 @@
 """Converts policies from and to RabbitMQ's JSON.
 
-What the typed settings cannot express is kept in `ignored_keys_json`, so that a definition is
+A *definition* is RabbitMQ's object of *keys*, such as `message-ttl`. A policy here has the typed
+*fields* of `PolicySettings`, such as `message_ttl_ms`. `_settings_of` and `_keys_of` convert them.
+Keys that do not survive the round trip are kept in `ignored_keys_json`, so that a definition is
 returned exactly as it was given.
 """
 
@@ -111,8 +113,12 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
         matching=POLICY_MATCHINGS[matching],
         settings=_settings_of(definition, is_for_streams=apply_to == "streams"),
     )
-    typed = definition_of(policy)
-    ignored = {key: value for key, value in definition.items() if typed.get(key, ()) != value}
+    restored = definition_of(policy)
+    ignored = {
+        key: value
+        for key, value in definition.items()
+        if key not in restored or restored[key] != value
+    }
     if ignored:
         policy.ignored_keys_json = json.dumps(ignored, sort_keys=True, ensure_ascii=False)
     return policy
@@ -153,24 +159,25 @@ def _rabbitmq_item(policy: pb.Policy) -> dict[str, Any]:
 
 def definition_of(policy: pb.Policy) -> dict[str, Any]:
     values = {field.name: value for field, value in policy.settings.ListFields()}
-    if policy.target == pb.POLICY_TARGET_TOPICS:
+    if policy.target == pb.POLICY_TARGET_TOPICS:  # For a stream, max-length-bytes is its retention.
         values.pop("length_bytes_max", None)
         if values.get("retention_bytes"):
             values["length_bytes_max"] = values.pop("retention_bytes")
     definition = _keys_of(values)
     ignored = json.loads(policy.ignored_keys_json or "{}")
     if "max-age" in definition and "retention-ms" in ignored:
-        del definition["max-age"]
+        del definition["max-age"]  # Both stand for one field, and retention-ms was given.
     return {**definition, **ignored}
 
 
 def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -> dict[str, Any]:
     """Merges the definitions of a resource's policies. As in RabbitMQ, arguments play no part."""
-    first, second = (definition_of(one) if one else {} for one in (policy, operator))
+    ordinary_keys = definition_of(policy) if policy else {}
+    operator_keys = definition_of(operator) if operator else {}
     merged = _keys_of(merged_values(policy, operator))
-    definition = first | second
-    for key in first.keys() & second.keys():
-        values = first[key], second[key]
+    definition = ordinary_keys | operator_keys
+    for key in ordinary_keys.keys() & operator_keys.keys():
+        values = ordinary_keys[key], operator_keys[key]
         if key in _LOWER_KEYS and all(isinstance(one, int) for one in values):
             # A negative delivery-limit is no limit.
             definition[key] = min(values) if min(values) >= 0 else max(values)
@@ -181,7 +188,7 @@ def effective_definition(policy: pb.Policy | None, operator: pb.Policy | None) -
 
 def own_policy_identity(kind: str, name: str) -> tuple[str, str]:
     """Returns the name and the pattern under which the own policy of one resource is shown."""
-    literal = _SPECIAL.sub(r"\\\g<0>", name)
+    literal = _SPECIAL.sub(r"\\\g<0>", name)  # a backslash before each special character
     return f"{kind}.{name}", f"^{literal}$"
 
 

@@ -1,7 +1,11 @@
 """Stores the policies of a plan, and folds those that the cluster does not take.
 
 To *fold* a policy is to give its values to the matching queues and exchanges of the file, as
-settings of their own.
+settings of their own. Policies are folded if a node is too old, a quota or a right is lacking, or
+a pattern cannot be stored.
+
+As in RabbitMQ, a resource gets at most one policy and one operator policy: of each, the first that
+matches. A queue's *own policy* is a set of values that is stored with that queue alone.
 """
 
 from __future__ import annotations
@@ -42,13 +46,15 @@ class PolicyImporter:
     _planner: Planner
 
     def __post_init__(self) -> None:
-        self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)  # by namespace
+        # The stored and the folded policies of each namespace, in their order of precedence.
+        self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)
         self._folded: set[ImportItem] = set()
         self._fold_reasons: dict[str, str] = {}  # Why the policies of a namespace are folded.
         self._pace = WorkPace()
         self._kind = PolicyKind(self._policies)
 
     async def store(self) -> None:
+        """Stores or folds each policy. It must run before the `with_folded_*` methods."""
         existing = {}
         if self._plan.policies:
             with suppress(errors.FeatureNotEnabled):
@@ -61,6 +67,10 @@ class PolicyImporter:
             elif not await self._store_or_fold(planned, current, change):
                 continue
             self._ranked[planned.policy.namespace].append(planned)
+        await self._report_predeclared_exchanges()
+
+    async def _report_predeclared_exchanges(self) -> None:
+        """Reports the folded values that are lost, because the import declares no `amq.*`."""
         for vhost, namespace in self._report.namespaces.items():
             for item in (ImportItem("exchange", vhost, name) for name in PREDECLARED):
                 if await self._folded_alternate_exchange(item, namespace) is not None:
@@ -72,16 +82,16 @@ class PolicyImporter:
 
     async def with_folded_queue(self, planned: PlannedQueue) -> PlannedQueue:
         item, namespace, config, _ = planned
-        matched = await self._to_fold(item, namespace, queue_kind(config))
+        policy, operator_policy = await self._to_fold(item, namespace, queue_kind(config))
         own = self._plan.own_policies.get(item)
-        if own is not None and matched == (own, None):
+        if own is not None and policy == own and operator_policy is None:
             return planned._replace(policy=_own_settings(config, own.settings))
         if config.stream:
-            if any(matched):
+            if policy or operator_policy:
                 problem = "Only a stored policy can change the retention of a stream."
                 self._report.lacks(item, problem, "Set it with `quorumq topic alter`.")
             return planned
-        return planned._replace(policy=folded_settings(config, *matched))
+        return planned._replace(policy=folded_settings(config, policy, operator_policy))
 
     async def with_folded_exchange(self, planned: PlannedExchange) -> PlannedExchange:
         config = ExchangeConfig(
@@ -123,6 +133,11 @@ class PolicyImporter:
     async def _store(
         self, planned: PlannedPolicy, current: pb.Policy | None, change: Change
     ) -> bool:
+        """Returns False if the policy is left out.
+
+        A policy's `matching` is its rule for the types of queues that it applies to. If only that
+        differs, the stored policy is kept where a change would have no effect or delete data.
+        """
         item = planned.item
         policy = planned.policy
         if current is not None and changes_only_matching(current, policy):
@@ -154,7 +169,8 @@ class PolicyImporter:
         self, item: ImportItem, namespace: str, kind: ResourceKind
     ) -> tuple[pb.Policy | None, pb.Policy | None]:
         """Returns the policy and the operator policy whose values the resource itself must hold."""
-        folded: dict[bool, pb.Policy] = {}  # by whether it is an operator policy
+        # Both are keyed by `is_operator`. Only the first match of each counts, folded or not.
+        folded: dict[bool, pb.Policy] = {}
         seen = set()
         candidates = self._ranked[namespace] if namespace in self._fold_reasons else []
         for planned in candidates:
@@ -166,7 +182,9 @@ class PolicyImporter:
                     folded[is_operator] = deepcopy(planned.policy)
                     # Older nodes would refuse a queue that has this field.
                     folded[is_operator].settings.ClearField("ack_timeout_ms")
-        return folded.get(False, self._plan.own_policies.get(item)), folded.get(True)
+        policy = folded.get(False, self._plan.own_policies.get(item))
+        operator_policy = folded.get(True)
+        return policy, operator_policy
 
 
 def _own_settings(declared: QueueConfig, settings: pb.PolicySettings) -> QueueConfig | None:

@@ -47,6 +47,7 @@ class _Followed:
 
     @property
     def has_entries(self) -> bool:
+        """A full page without records was too large to keep; `EntryList` reads it again."""
         return self.page is not None and bool(self.page.records or self.page.is_full)
 
     def request(self, count: int) -> pb.ReadEntriesRequest:
@@ -59,7 +60,7 @@ class _Followed:
 
 async def xread(session: Session, args: Sequence[bytes]) -> Reply:
     count, block_ms, streams = _parse(args)
-    pairs: list[tuple[bytes, object]] = []
+    pairs: list[tuple[bytes, object]] = []  # the reply: each key with its entries
     bytes_left = REPLY_BYTES_MAX
     for at in range(0, len(streams), _PARALLEL_READS):
         batch = streams[at : at + _PARALLEL_READS]
@@ -72,15 +73,17 @@ async def xread(session: Session, args: Sequence[bytes]) -> Reply:
         bytes_left = await _collect(session, batch, count, bytes_left, pairs)
         if bytes_left <= 0:
             break
+    # BLOCK 0 waits without a deadline.
     deadline = asyncio.get_running_loop().time() + block_ms / 1000 if block_ms else None
-    while not pairs and block_ms is not None and session.may_block:
+    may_wait = block_ms is not None
+    while not pairs and may_wait and session.may_block:
         if session.has_room:  # Memory was reserved for entries that have since been deleted.
             await session.release_room()
         try:
             async with asyncio.timeout_at(deadline):
                 await _await_any(session, streams, count)
         except TimeoutError:
-            block_ms = None
+            may_wait = False  # A page that has arrived at the last moment is still collected.
         await _collect(session, streams, count, bytes_left, pairs)
     return Pairs(pairs) if pairs else NULL_ARRAY
 
@@ -196,7 +199,7 @@ async def _await_page(session: Session, stream: _Followed, count: int) -> None:
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue
-            if stream.page is None:
+            if stream.page is None:  # The stream does not exist yet.
                 await changed.wait()
             elif changed.is_set():  # The entries may have been added under a new name.
                 stream.page = None

@@ -34,8 +34,9 @@ _DEFAULT_LIMIT = 100 * BLOCK_OFFSETS
 _SMALL_ARGUMENTS_MAX = 2_048
 _SMALL_BYTES_MAX = 1 << 20
 _PAIRS_PER_STEP = 1_024
-_HASHED_BYTES = 512 << 10
-_PLAIN = NewEntry(b"")
+_HASHED_BYTES = 512 << 10  # in one step
+_LONG_PIECE_BYTES = 4 * _PAIRS_PER_STEP  # Every full piece from `_content` has at least this size.
+_PLAIN = NewEntry(b"")  # an automatic id, and no trimming
 _XADD_ARITY = "ERR wrong number of arguments for 'xadd' command"
 
 
@@ -44,10 +45,10 @@ class _Options:
 
     def __init__(self, args: Sequence[bytes], *, is_xadd: bool) -> None:
         self.at = 1
-        self.creates = True
-        self.producer = b""
-        self.message = b""
-        self.threshold: int | None = None
+        self.creates = True  # False with NOMKSTREAM
+        self.producer = b""  # the producer's id of IDMP or IDMPAUTO
+        self.message = b""  # the message's id of IDMP
+        self.threshold: int | None = None  # the length of MAXLEN, or the id of MINID
         self._args = args
         self._is_by_id = False
         self._is_approximate = False
@@ -110,14 +111,16 @@ class _Options:
         if word == b"nomkstream":
             self.creates = False
             return True
-        if not ((word == b"idmpauto" and args_left) or (word == b"idmp" and args_left > 1)):
+        is_idmp = word == b"idmp" and args_left >= 2
+        is_idmpauto = word == b"idmpauto" and args_left >= 1
+        if not (is_idmp or is_idmpauto):
             return False
         if self.producer:
             raise _syntax("IDMP/IDMPAUTO specified multiple times")
         self.producer = self._next()
         if not self.producer:
             raise _syntax(f"{word.decode().upper()} requires a non-empty producer ID")
-        if word == b"idmp":
+        if is_idmp:
             self.message = self._next()
             if not self.message:
                 raise _syntax("IDMP requires a non-empty idempotent ID")
@@ -126,7 +129,8 @@ class _Options:
 
 class Xadd(NamedTuple):
     """A valid XADD. Building its record and its IDMP digests can be slow, so `entry` lacks them
-    until `completed` is called."""
+    until `completed` is called. The entry's operand is its packed id, if the client gave one, or
+    those digests."""
 
     entry: NewEntry
     fields: Sequence[bytes]
@@ -155,16 +159,16 @@ def parse_xadd(args: Sequence[bytes]) -> Xadd:
     if is_plain(args):
         return Xadd(_PLAIN, args[2:])
     options = _Options(args, is_xadd=True)
-    text = args[options.at] if options.at < len(args) else b"*"
+    id_text = args[options.at] if options.at < len(args) else b"*"
     fields = args[options.at + 1 :]
     mode = IdMode.AUTOMATIC
     operand = b""
-    if text.endswith(b"-*") and text.count(b"-") == 1:
+    if id_text.endswith(b"-*") and id_text.count(b"-") == 1:
         mode = IdMode.NEXT_SEQUENCE
-        operand = pack_id(parse_id(text[:-2]))
-    elif text != b"*":
+        operand = pack_id(parse_id(id_text[:-2]))
+    elif id_text != b"*":
         mode = IdMode.EXPLICIT
-        operand = pack_id(parse_id(text))
+        operand = pack_id(parse_id(id_text))
     if options.producer and operand:
         raise _syntax("IDMP/IDMPAUTO can be used only with auto-generated IDs")
     trim = options.trim(is_required=False)
@@ -193,10 +197,13 @@ def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
     both = b""
     for text in (producer, message):
         digest = blake2b(digest_size=DIGEST_BYTES)
-        for piece in (text,) if isinstance(text, bytes) else text:
-            for at in range(0, len(piece) or 1, _HASHED_BYTES):
+        pieces: Iterable[bytes] = (text,) if isinstance(text, bytes) else text
+        for piece in pieces:
+            if not piece:  # `_content` asks for a pause.
+                yield STEP_US
+            for at in range(0, len(piece), _HASHED_BYTES):
                 digest.update(piece[at : at + _HASHED_BYTES])
-                if not piece or len(piece) >= 4 * _PAIRS_PER_STEP:
+                if len(piece) >= _LONG_PIECE_BYTES:
                     yield STEP_US
         both += digest.digest()
     return both

@@ -1,7 +1,7 @@
 """Implements XLEN, XRANGE, XREVRANGE and XINFO STREAM.
 
 Entries are read in pages; a page with `is_full` may be followed by more. Before a reply grows
-large, `Session.await_room` reserves memory for it.
+large, `Session.await_room` reserves memory for it, after which the session `has_room`.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ class EntryList:
         page: pb.EntryPage | None = None,
     ) -> EntryList:
         """Reads all pages, and advances `request` meanwhile. `page` is the first, if known."""
-        count_max = request.count_max
+        count_max = request.count_max  # 0 for no limit
         page = page or await read_page(session, key, request)
-        if page is not None and page.is_full and not page.records:  # See `read_page`.
+        if page is not None and page.is_full and not page.records:
+            # `read_page` has dropped the page, which was too large without a reservation.
             await session.await_room()
             page = await read_page(session, key, request)
         if page is not None and not session.has_room and page.ByteSize() > UNRESERVED_BYTES_MAX:
@@ -162,6 +163,7 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
     key = args[1]
     async with key_checked_first(session, key):
         count = _full_count(args)
+    # Without FULL, the reply shows only the first and the last entry.
     entries_max = 1 if count is None else (count or _UNLIMITED)
     described = await describe(session, key, entries_max)
     if described is None:
@@ -169,17 +171,25 @@ async def xinfo_stream(session: Session, args: Sequence[bytes]) -> Reply:
     reply = _summary(described)
     if count is None:
         reply[b"groups"] = described.groups
-        for name, page in (b"first", described.first_entries), (b"last", described.last_entry):
-            request = between(0, unpack_id(described.last_id), 1, is_reverse=name == b"last")
-            entries = await EntryList().read(session, key, request, page)
-            _array_head, *entry = entries.reply()
-            reply[name + b"-entry"] = EncodedParts(entry) if entry else None
+        reply[b"first-entry"] = await _end_entry(session, key, described, is_last=False)
+        reply[b"last-entry"] = await _end_entry(session, key, described, is_last=True)
     else:
         request = between(0, unpack_id(described.last_id), count)
         entries = await EntryList().read(session, key, request, described.first_entries)
         reply[b"entries"] = entries.whole_reply()
         reply[b"groups"] = await full_groups(session, key, count)
     return reply
+
+
+async def _end_entry(
+    session: Session, key: bytes, described: pb.EntriesDescription, *, is_last: bool
+) -> Reply:
+    """Returns the first or the last entry of a stream, or None if it is empty."""
+    page = described.last_entry if is_last else described.first_entries
+    request = between(0, unpack_id(described.last_id), count_max=1, is_reverse=is_last)
+    entries = await EntryList().read(session, key, request, page)
+    _array_head, *entry = entries.reply()
+    return EncodedParts(entry) if entry else None
 
 
 async def _range(
@@ -199,8 +209,10 @@ async def _range(
 def _full_count(args: Sequence[bytes]) -> int | None:
     """Returns None without FULL, and 0 for no limit."""
     words = [word.lower() for word in args[2:]]
-    if not words or words == [b"full"]:
-        return _FULL_COUNT if words else None
+    if not words:
+        return None
+    if words == [b"full"]:
+        return _FULL_COUNT
     if len(words) != 3 or words[:2] != [b"full", b"count"]:
         raise bad_subcommand("XINFO", args[0])
     count = parse_integer(words[2])

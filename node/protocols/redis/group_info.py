@@ -44,8 +44,8 @@ LISTED_MAX = 100_000  # pending entries in one reply
 _PAGE_ENTRIES = 2_000
 _TOO_LONG = f"ERR the reply would list more than {LISTED_MAX} pending entries; ask for fewer"
 # Rows are encoded at once, because the garbage collector would visit every list.
-_ROW = b"*4\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"
-_CONSUMER_ROW = b"*3\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"
+_ROW = b"*4\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"  # id, consumer, time, deliveries
+_CONSUMER_ROW = b"*3\r\n$%d\r\n%b\r\n:%d\r\n:%d\r\n"  # id, time, deliveries
 _UNRESERVED_ROWS_MAX = UNRESERVED_BYTES_MAX // CONSUMER_NAME_BYTES_MAX
 
 
@@ -79,9 +79,10 @@ async def xpending(session: Session, args: Sequence[bytes]) -> Reply:
         rest = rest[2:]
         if len(rest) < 3:
             raise CommandError(SYNTAX)
-    count = max(0, parse_integer(rest[2]))
-    first, last = parse_range(rest[0], rest[1])
-    if len(rest) > 3:
+    start, end, count_text = rest[:3]
+    count = max(0, parse_integer(count_text))
+    first, last = parse_range(start, end)
+    if len(rest) > 3:  # One byte above the limit keeps a longer name from matching any consumer.
         query.consumer = rest[3][: CONSUMER_NAME_BYTES_MAX + 1]
     with requiring_group(args[0], args[1]):
         pending = _list(session, group_ref(session, args[0], args[1]), query, count, first, last)
@@ -144,7 +145,7 @@ async def full_groups(session: Session, key: bytes, count: int) -> Reply:
             entries += sum(min(count, consumer.pending) for consumer in info.consumers)
             entries += min(count, info.pending)
             consumers += info.consumer_count
-            if entries > 2 * LISTED_MAX:
+            if entries > 2 * LISTED_MAX:  # Each is listed under its group and under its consumer.
                 raise CommandError(_TOO_LONG)
             if consumers > LISTED_MAX:
                 raise CommandError(f"ERR the reply would list more than {LISTED_MAX} consumers")
@@ -163,7 +164,8 @@ async def _full_group(
     by_consumer = dict[bytes, list[bytes]]()
     async for entry in _list(session, ref, pb.PendingQuery(), wanted):
         rows.append(entry.row(max(0, entry.delivered_at_ms)))
-        if entry.delivered_at_ms >= 0:
+        has_consumer = entry.delivered_at_ms >= 0
+        if has_consumer:
             by_consumer.setdefault(entry.consumer, []).append(entry.consumer_row())
     consumers = list[Reply]()
     pace = WorkPace()

@@ -1,7 +1,9 @@
 """Implements XREADGROUP, which becomes one `GroupStep` for each of its streams.
 
 The position `>` reads new entries. An id reads the consumer's history, which is its pending entries
-after that id.
+after that id. A `GroupStep` is the command that the stream's partition applies to the group.
+
+    XREADGROUP GROUP group consumer [COUNT n] [BLOCK ms] [CLAIM ms] [NOACK] STREAMS key... id...
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ class _Options:
         self.block_ms: int | None = None
         self.group: bytes | None = None
         at = 0
+        # If STREAMS is missing or comes last, `_option` ends the loop with a syntax error.
         while at + 1 >= len(args) or args[at].lower() != b"streams":
             at += 1 + self._option(args[at : at + 3])
         count, odd = divmod(len(args) - at - 1, 2)
@@ -102,9 +105,10 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
 
     try:
         for key, position in zip(options.keys, options.positions, strict=True):
-            reads.append(StreamRead(group_ref(session, key, group), GroupStep(), session, encode))
-            reads[-1].step.CopyFrom(options.step)
-            _parse_position(position, reads[-1].step)
+            step = GroupStep()
+            reads.append(StreamRead(group_ref(session, key, group), step, session, encode))
+            step.CopyFrom(options.step)
+            _parse_position(position, step)
             if not len(reads) % _STREAMS_PER_TURN:
                 await asyncio.sleep(0)
     except CommandError:  # Redis reports a missing group before a bad position.
@@ -113,6 +117,7 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
                 await check_group(session, read.ref)
         raise
     block_ms = options.block_ms if session.may_block else None
+    # This fills in the `outcome` or the `refused` of each read.
     await session.api.stream_groups.read(reads, session.new_context(), block_ms)
     pairs: list[tuple[bytes, object]] = []
     for key, read in zip(options.keys, reads, strict=True):
@@ -132,12 +137,13 @@ def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     are left out, except in a history, which lists them without fields.
     """
     result = outcome.result
-    replies = outcome.encoded or []
+    replies = outcome.encoded or []  # `encode` in `xreadgroup` may have run already.
     if not replies:
         for page in outcome.pages:
             replies += yield from entry_replies(page)
     has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
-    if len(replies) == outcome.done and not has_claims:
+    has_all_entries = len(replies) == outcome.done  # `done` counts the ids that the reply covers.
+    if has_all_entries and not has_claims:
         return encoded_array(replies)
     ids = yield from weighed(page_ids, outcome.pages, lambda page: len(page.records))
     by_id = dict(zip(chain.from_iterable(ids), replies, strict=True))
@@ -145,8 +151,9 @@ def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     entries: list[Reply] = []
     for entry_id in islice(ids_of(result.entries), outcome.done):
         reply = by_id.get(entry_id)
-        claim = next(claims, (0, 0))
+        claim = next(claims, (0, 0))  # New entries follow the claimed ones.
         if reply is not None and has_claims:
+            # The encoded array [id, fields] becomes [id, fields, idle time, delivery count].
             parts = b"*4\r\n", reply[_ARRAY_HEAD_BYTES:], b":%d\r\n:%d\r\n" % claim
             entries.append(EncodedParts(parts))
         elif reply is not None:
@@ -166,6 +173,7 @@ def _parse_position(position: bytes, step: GroupStep) -> None:
             " history of this consumer by specifying a proper ID, or use the > ID to get new"
             f" messages. The {sign} ID would just return an empty result set."
         )
+    # In Redis, the highest id is a synonym of `>`.
     if position != b">" and (after := parse_id(position)) < ID_MAX:
         step.kind = GroupStep.KIND_READ_HISTORY
         step.id.CopyFrom(id_message(after + 1))

@@ -2,6 +2,10 @@
 
 XACK and XACKDEL settle them, XNACK releases them, and XCLAIM and XAUTOCLAIM move idle ones to
 another consumer. Each command is parsed into a `GroupStep`, which the partition applies.
+
+In every handler, `args` begins with the key and the group. The parsers of ids are generators that
+yield their cost, because a command may have very many. `parse_for_group` runs one, and reports a
+missing group before a syntax error, as Redis does.
 """
 
 from __future__ import annotations
@@ -103,7 +107,7 @@ async def prepare_xacks(
     counts = [0] * len(commands)
     errors = dict[int, Reply]()
     pace = WorkPace()
-    # Maps each id to the index of the first command that names it, in whose reply it counts.
+    # For each group, maps each id to the first command that names it, in whose reply it counts.
     by_group: dict[GroupRef, dict[int, int]] = {}
     for index, args in enumerate(commands):
         await pace.spend(NAME_US)
@@ -183,17 +187,20 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
     """Implements `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`."""
     step = _new_step(GroupStep.KIND_AUTO_CLAIM, args, "XAUTOCLAIM")
     words = iter(args[5:])
-    step.id.CopyFrom(id_message(parse_range(args[4], b"+")[0]))
+    start_id, _ = parse_range(args[4], b"+")
+    step.id.CopyFrom(id_message(start_id))
     step.count = _AUTOCLAIM_COUNT
     for word in words:
         if word.lower() == b"justid":
             step.just_id = True
-        elif word.lower() != b"count" or (value := next(words, None)) is None:
+            continue
+        value = next(words, None)
+        if word.lower() != b"count" or value is None:
             raise CommandError(SYNTAX)
-        elif 0 < (count := parse_integer(value, _BAD_COUNT)) <= _COUNT_MAX:
-            step.count = min(count, READ_ENTRIES_MAX)
-        else:
+        count = parse_integer(value, _BAD_COUNT)
+        if not 0 < count <= _COUNT_MAX:
             raise CommandError(_BAD_COUNT)
+        step.count = min(count, READ_ENTRIES_MAX)
     ref = group_ref(session, args[0], args[1])
     with requiring_group(args[0], args[1]):
         outcome = await session.api.stream_groups.step(ref, step, session.new_context(), session)
@@ -228,7 +235,13 @@ def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
                 yield 500 * ID_US
     check_id_count(count)
     check_options(len(args) - count)
-    words = iter(args[4 + count :])
+    _parse_claim_options(step, args[4 + count :])
+    step.entries.SetInParent()  # The field is present even without ids.
+    return step
+
+
+def _parse_claim_options(step: GroupStep, options: Sequence[bytes]) -> None:
+    words = iter(options)
     for word in words:
         option = word.lower()
         has_value = option in (b"idle", b"time", b"retrycount", b"lastid")
@@ -243,8 +256,6 @@ def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
         else:
             error = f"ERR Invalid {option.decode().upper()} option argument for XCLAIM"
             _set_option(step, option, parse_integer(value, error))
-    step.entries.SetInParent()
-    return step
 
 
 def _set_option(step: GroupStep, option: bytes, value: int) -> None:

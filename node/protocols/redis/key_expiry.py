@@ -66,14 +66,20 @@ class ExpiryChanges:
     ) -> None:
         self._session = session
         self._commands = commands
-        self._replies: list[Reply] = [0] * len(commands)
+        self._replies: list[Reply] = [0] * len(commands)  # 0 means that nothing has changed.
         self._rules: dict[bytes, dict[int, ExpiryRule]] = {}  # by key and index in `commands`
-        self._admitted: dict[bytes, AdmittedExpiry | None] = {}  # None: nothing to commit
+        # By key; None if there is nothing to commit. A key whose stream is missing has no entry, so
+        # the next `admit` tries it again.
+        self._admitted: dict[bytes, AdmittedExpiry | None] = {}
 
     async def prepare(self) -> None:
         """Checks the rights, before an XADD creates a stream that would then never expire."""
-        commands = self._commands
-        steps = weighed(self._parse, range(len(commands)), lambda n: 3 + len(commands[n][1]))
+
+        def cost_us(index: int) -> int:
+            _, args = self._commands[index]
+            return 3 + len(args)
+
+        steps = weighed(self._parse, range(len(self._commands)), cost_us)
         await self._session.api.work.run(steps)
         await self.admit()
 
@@ -97,7 +103,8 @@ class ExpiryChanges:
             if admitted is not None:
                 for index, outcome in zip(self._rules[key], admitted.outcomes, strict=True):
                     self._replies[index] = outcome
-                if any(rule.ms and not rule.is_relative for rule in admitted.rules):
+                may_have_passed = any(rule.ms and not rule.is_relative for rule in admitted.rules)
+                if may_have_passed:  # Asking for the deadline waits for the deletion.
                     with ignoring("NO_LEADER", "PERMISSION_DENIED"):
                         await deadline_of(self._session, admitted.topic)
         return self._replies
@@ -114,8 +121,9 @@ class ExpiryChanges:
     async def _admit(self, key: bytes, rules: dict[int, ExpiryRule]) -> None:
         session = self._session
         api = self._session.api.stream_entries
-        # PERSIST has nothing to refuse on a key without a deadline.
-        if not any(rule.ms for rule in rules.values()) and await _ttl("pttl", session, [key]) < 0:
+        # PERSIST does nothing to a key without a deadline, so the checks below do not apply.
+        is_only_persist = not any(rule.ms for rule in rules.values())
+        if is_only_persist and await _ttl("pttl", session, [key]) < 0:
             self._admitted[key] = None
             return
         try:
@@ -148,7 +156,10 @@ def may_delete(name: str, request: Sequence[bytes]) -> bool:
     if name == "persist":
         return False
     _, is_relative = _SETTERS[name]
-    return not is_relative or request[2][:1] in (b"-", b"0")
+    if not is_relative:
+        return True
+    duration = request[2]
+    return duration[:1] in (b"-", b"0")  # negative or zero
 
 
 def _rule(name: str, args: Sequence[bytes], now_ms: int) -> ExpiryRule:
@@ -179,6 +190,8 @@ def _conditions(words: Sequence[bytes]) -> Condition:
 
 
 async def _change(name: str, session: ClientSession, args: Sequence[bytes]) -> Reply:
+    """Runs EXPIRE, one of its variants or PERSIST outside MULTI."""
+
     async def attempt() -> Reply:
         changes = ExpiryChanges(session, [(name, args)])
         await changes.prepare()

@@ -1,4 +1,9 @@
-"""Implements the commands that list and count keys. They visit topics in the order of names."""
+"""Implements the commands that list and count keys. They visit topics in the order of names.
+
+A topic with one partition has one key, and partition N of a larger one has the key `KEY#N`. A
+*stream* is a topic that was created through Redis. A *shared* topic lives in a Raft group with many
+others, whereas a *dedicated* one has its own groups.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +58,14 @@ async def _begin_listing(session: ClientSession) -> RequestContext:
 async def _matching(
     session: ClientSession, pattern: bytes, after: str = "", count: float = inf
 ) -> tuple[list[bytes], Topic | None]:
-    """Returns the matching keys of `count` topics, and the topic that follows those."""
+    """Returns the matching keys of the next `count` topics from the position `after`, and the topic
+    with which to continue, or None at the end."""
     context = await _begin_listing(session)
     pace = WorkPace()
     matches = compile_pattern(pattern).fullmatch
     keys = dict[bytes, None]()  # an ordered set, as `KEY#1` may be both a stream and a partition
-    starts = text_starts(literal_start(pattern))
-    async for rows in session.keys.topics(session.namespace, starts, after):
+    name_prefixes = text_starts(literal_start(pattern))
+    async for rows in session.keys.topics(session.namespace, name_prefixes, after):
         count -= 1
         if count < 0 or len(keys) > KEYS_MAX:
             return list(keys), rows.topic
@@ -68,29 +74,33 @@ async def _matching(
         for key in _keys_of_topic(rows.topic, matches):
             if matches(key):
                 keys[key] = None
-            await pace.spend(10 + len(key) + len(key) * len(pattern) // 200)
+            cost_us = 10 + len(key) + len(key) * len(pattern) // 200
+            await pace.spend(cost_us)
     return list(keys), None
 
 
 async def count_keys(session: ClientSession, namespace: str, context: RequestContext) -> int:
     """Counts the keys that an admitted caller may see, without waiting for recent changes."""
-    count = session.keys.uncounted(namespace) if context.may_list_all() else 0
+    # If the shared topics are too many to visit, this is their number, and each counts as one key.
+    unvisited = session.keys.uncounted(namespace) if context.may_list_all() else 0
     pace = WorkPace()
+    plain_count = 0  # keys without `#`
     numbered: set[bytes] = set()  # `KEY#1` counts once, even if both a stream and a partition.
 
-    async def add(topic: Topic) -> int:
+    async def visit(topic: Topic) -> None:
+        nonlocal plain_count
         keys = _keys_of_topic(topic) if context.may_list(topic.name) else []
         numbered.update(key for key in keys if b"#" in key)
         await pace.spend(len(topic.name) + topic.partitions)
-        return sum(b"#" not in key for key in keys)
+        plain_count += sum(b"#" not in key for key in keys)
 
-    if count:  # The shared topics are too many to visit, so each has counted as one key.
+    if unvisited:
         for topic in session.keys.dedicated_topics(namespace):
-            count += await add(topic)
+            await visit(topic)
     else:
         async for rows in session.keys.topics(namespace, [""]):
-            count += await add(rows.topic)
-    return count + len(numbered)
+            await visit(rows.topic)
+    return unvisited + plain_count + len(numbered)
 
 
 async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
@@ -110,7 +120,8 @@ async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
     after = session.keys.random_start(session.namespace, random)
     count = SCANNED_TOPICS_MIN if session.keys.uncounted(session.namespace) else inf
     keys, following = await _matching(session, b"*", after, count)
-    if not keys and (after or following):
+    has_skipped_topics = after or following
+    if not keys and has_skipped_topics:
         keys, _ = await _matching(session, b"*")
     return keys[random % len(keys)] if keys else None
 
@@ -121,6 +132,20 @@ async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
     cursor = int(args[0]) if _CURSOR.fullmatch(args[0]) else None
     if cursor is None or cursor >= 1 << 64:
         raise CommandError("ERR invalid cursor")
+    pattern, count, kind = _scan_options(args)
+    if cursor:  # The cursor may come from a node with a newer catalog.
+        await session.keys.admit_listing(session.new_context())
+    after = session.keys.resume(cursor) if kind == b"stream" else None
+    if after is None:
+        return [b"0", []]
+    count = min(max(count, SCANNED_TOPICS_MIN), SCANNED_TOPICS_MAX)
+    keys, following = await _matching(session, pattern, after, count)
+    next_cursor = bookmark(following) if following else 0
+    return [b"%d" % next_cursor, keys]
+
+
+def _scan_options(args: Sequence[bytes]) -> tuple[bytes, int, bytes]:
+    """Returns the values of MATCH, COUNT and TYPE, which follow the cursor."""
     pattern = b"*"
     count = 1
     kind = b"stream"
@@ -136,14 +161,7 @@ async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
                 raise CommandError(SYNTAX)
         else:
             raise CommandError(SYNTAX)
-    if cursor:  # The cursor may come from a node with a newer catalog.
-        await session.keys.admit_listing(session.new_context())
-    after = session.keys.resume(cursor) if kind == b"stream" else None
-    if after is None:
-        return [b"0", []]
-    count = min(max(count, SCANNED_TOPICS_MIN), SCANNED_TOPICS_MAX)
-    keys, following = await _matching(session, pattern, after, count)
-    return [b"%d" % (bookmark(following) if following else 0), keys]
+    return pattern, count, kind
 
 
 COMMANDS = (

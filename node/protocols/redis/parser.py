@@ -21,7 +21,7 @@ _ARGUMENT_OVERHEAD_BYTES = 48  # Python's memory for an argument, besides its da
 
 # The work for one turn of the event loop. Its unit is one argument on the fast path.
 _TURN_ARGUMENTS = 8_192
-_WINDOW_BYTES = 16 << 10
+_WINDOW_BYTES = 16 << 10  # the input that the fast path splits at once
 _SMALL_CHUNK_BYTES = 4_096
 _COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
 LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
@@ -53,7 +53,12 @@ class _MeasuredCommand(list[bytes]):
 
 
 class CommandParser:
-    """Puts commands into `ready`, each as the list of its name and its arguments."""
+    """Puts commands into `ready`, each as the list of its name and its arguments.
+
+    `feed` collects input in `_chunks`. `parse` joins them to `_data` only when it needs them, so
+    that a large argument is not copied for every chunk. It does a bounded amount of work between
+    two calls of `begin_turn`, and may stop in the middle of a command.
+    """
 
     def __init__(self) -> None:
         self.ready: deque[list[bytes]] = deque()
@@ -69,7 +74,7 @@ class CommandParser:
         self._chunk_bytes = 0
         self._wanted = 0  # No progress is possible with fewer bytes than this.
         self._exact_bytes = 0  # input to parse exactly before the fast path is tried again
-        self._ready_bytes = 0
+        self._ready_bytes = 0  # the memory of `ready` when it was last filled
         # The incomplete command has these arguments of this size, and lacks `_missing` more.
         self._arguments = _MeasuredCommand()
         self._command_bytes = 0
@@ -121,6 +126,7 @@ class CommandParser:
                 start = self._at
                 self._parse_exactly(is_trusted)
                 self._exact_bytes -= self._at - start
+        # The parsed input is freed before a wait for more, or once it is half of the buffer.
         if self._at and (self._wanted or 2 * self._at >= len(self._data)):
             self._data = self._data[self._at :]
             self._at = 0
@@ -130,26 +136,29 @@ class CommandParser:
         """Takes whole commands by the fast path, and returns whether there was one."""
         window = self._data[self._at : self._at + _WINDOW_BYTES]
         lines = window.split(b"\r\n")
-        at = 0
+        line_index = 0
         complete_lines = len(lines) - 1
         add = self.ready.append
         length_line = LENGTH_LINES.__getitem__
-        while count := _COUNTS.get(lines[at]):
-            end = at + 2 * count + 1
+        while count := _COUNTS.get(lines[line_index]):
+            # After the count, lines of lengths and of data alternate. Data that contains CRLF is
+            # split too, and so does not match its length.
+            end = line_index + 2 * count + 1
             if end > complete_lines:
                 break
-            arguments = lines[at + 2 : end : 2]
-            if lines[at + 1 : end : 2] != [*map(length_line, map(len, arguments))]:
+            arguments = lines[line_index + 2 : end : 2]
+            if lines[line_index + 1 : end : 2] != [*map(length_line, map(len, arguments))]:
                 break
             add(arguments)
-            at = end
-        if not at:
+            line_index = end
+        if not line_index:
             self._exact_bytes = len(window)
             return False
-        used = len(window) - sum(map(len, lines[at:])) - 2 * (complete_lines - at)
-        self._at += used
-        self._work += at // 2
-        self._ready_bytes = used + at * _ARGUMENT_OVERHEAD_BYTES // 2
+        unparsed_bytes = sum(map(len, lines[line_index:])) + 2 * (complete_lines - line_index)
+        parsed_bytes = len(window) - unparsed_bytes
+        self._at += parsed_bytes
+        self._work += line_index // 2
+        self._ready_bytes = parsed_bytes + line_index * _ARGUMENT_OVERHEAD_BYTES // 2
         return True
 
     def _parse_exactly(self, is_trusted: bool) -> None:
@@ -203,6 +212,7 @@ class CommandParser:
         return True
 
     def _header(self, kind: str) -> _Header | None:
+        """Reads a line `*COUNT` or `$LENGTH` without consuming it, or None if it is incomplete."""
         if (end := self._line_end(b"\r\n", f"too big {kind} count string")) < 0:
             return None
         number = _NUMBER.fullmatch(self._data, self._at + 1, end)
@@ -219,6 +229,7 @@ class CommandParser:
             self._at = end + 1
 
     def _line_end(self, ending: bytes, error: str) -> int:
+        """Returns where the current line ends, or -1 after noting that more input is needed."""
         end = self._data.find(ending, self._at, self._at + LINE_BYTES_MAX)
         if end < 0:
             unparsed = len(self._data) - self._at

@@ -1,4 +1,9 @@
-"""Implements the commands of Pub/Sub. As in Redis, all databases have the same channels."""
+"""Implements the commands of Pub/Sub. As in Redis, all databases have the same channels.
+
+A `Form` is a kind of subscription: to a channel, a pattern or a shard channel. A `Space` is a set
+of channel names; ordinary and shard channels have one each. A command may have very many arguments,
+so loops over them go through `work.run`, which lets other tasks run in between.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,8 @@ _WHILE_SUBSCRIBED = SUBSCRIBING | {"ping", "quit", "reset"}
 _NAME_US = 5
 _PATTERN_US = 50
 _PATTERN_BYTE_US = 10
+_PART_US = 100
+_CONFIRMATIONS_PER_PART = 1_000
 
 
 def check_allowed(session: ClientSession, command: Command) -> None:
@@ -40,6 +47,7 @@ def _space(session: ClientSession, kind: SpaceKind) -> Space:
 
 
 def _text(name: bytes) -> str:
+    """Converts a name for the broker's API. Latin-1 preserves arbitrary bytes."""
     return name.decode("latin-1")
 
 
@@ -60,7 +68,8 @@ def start_publish(
 
 async def _publish(kind: SpaceKind, session: ClientSession, args: Sequence[bytes]) -> Reply:
     message = _message(session, kind, args)
-    return await (await session.api.channels.queue(message, session.channel_rights))
+    receiver_count = await session.api.channels.queue(message, session.channel_rights)
+    return await receiver_count
 
 
 async def publish_all(
@@ -81,6 +90,7 @@ async def publish_all(
 
 
 async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) -> Reply:
+    """Subscribes to all names or, after a refusal, to none. Each name gets a confirmation."""
     if form is Form.SHARD and not session.may_block:
         raise CommandError("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client")
     api = session.api
@@ -108,7 +118,7 @@ async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) 
     except RequestRefused:
         await api.work.run(mapped(partial(subscriber.remove, form), new, _NAME_US))
         raise
-    await api.channels.announced()
+    await api.channels.announced()  # Other nodes should know of them before the client is told.
     return await api.work.run(_joined(confirmations))
 
 
@@ -128,8 +138,11 @@ async def _unsubscribe(form: Form, session: ClientSession, args: Sequence[bytes]
 
 
 def _joined(confirmations: list[bytes]) -> Steps[EncodedParts]:
-    starts = range(0, len(confirmations), 1_000)
-    parts = yield from mapped(lambda at: b"".join(confirmations[at : at + 1_000]), starts, 100)
+    def part_from(start: int) -> bytes:
+        return b"".join(confirmations[start : start + _CONFIRMATIONS_PER_PART])
+
+    starts = range(0, len(confirmations), _CONFIRMATIONS_PER_PART)
+    parts = yield from mapped(part_from, starts, _PART_US)
     return EncodedParts(parts)
 
 

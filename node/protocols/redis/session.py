@@ -85,16 +85,16 @@ class ClientSession:
         self.node = client.server.node
         self.api = self.node.api
         self.keys = self.api.admin.stream_keys
-        self.writers: dict[bytes, EntryWriter] = {}
+        self.writers: dict[bytes, EntryWriter] = {}  # cached by XADD, by key
         self.may_block = True  # False during EXEC
         self.version = 2  # of RESP
         self.queued: QueuedCommands | None = None  # None outside MULTI
         self.library = {b"lib-name": "", b"lib-ver": ""}
         self.last_command = "NULL"
         self.is_blocked = False  # A command with BLOCK is running.
-        self.output_resumed = asyncio.Event()
+        self.output_resumed = asyncio.Event()  # The connection sets it to wake `await_room`.
         self.is_bulk_client = False  # A command has needed `await_room`.
-        self.has_room = False
+        self.has_room = False  # `_room` holds the reservation, from `await_room` to `release_room`.
         self.subscriber: ChannelSubscriber | None = None
         self.select(0)
         self._channel_rights = self.api.channels.rights(client.login.context, self.namespace)
@@ -115,6 +115,7 @@ class ClientSession:
             api = self.api
             backlogs = self.shared.backlogs
             self.subscriber = ChannelSubscriber(self.client, self, api.channels, api.work, backlogs)
+            # A command may still be running after its socket has closed.
             self.subscriber.is_closed = self not in self.shared.sessions
         self.subscriber.is_holding = True
         return self.subscriber
@@ -217,12 +218,15 @@ class ClientSession:
         return name, partition
 
     def possible_topics(self, key: bytes) -> list[str]:
+        """Returns the topics that a key may name: `KEY#N` is a topic, or a partition of KEY."""
         match = _PARTITION_KEY.fullmatch(key)
-        return [self.topic_name(one) for one in ([key, match[1]] if match else [key])]
+        candidates = [key, match[1]] if match else [key]
+        return [self.topic_name(candidate) for candidate in candidates]
 
     async def create_stream(self, key: bytes) -> None:
         name = self.topic_name(key)
-        if self.stream(key)[0] == name:
+        resolved_name, _ = self.stream(key)
+        if resolved_name == name:  # Otherwise the key names a partition of an existing topic.
             self.refuse_future_partition(key)
             with ignoring("ALREADY_EXISTS"):
                 await self.keys.create(name, key, self.new_context())

@@ -86,7 +86,8 @@ class Backlogs:
 class ChannelSubscriber:
     """Sends messages while the client reads them and its quota allows that.
 
-    While `is_holding`, messages wait for the reply to the running command.
+    Otherwise they wait in the backlog, in order, until the connection calls `drain`. A client whose
+    backlog grows too large is evicted, which closes its connection.
     """
 
     _client: SubscribedClient
@@ -96,13 +97,15 @@ class ChannelSubscriber:
     _backlogs: Backlogs
 
     def __post_init__(self) -> None:
+        # The subscriptions of each form, by channel or pattern.
         self.tables: dict[Form, dict[str, LiveSubscription]] = {form: {} for form in Form}
-        self.is_holding = False
+        self.is_holding = False  # Messages wait for the reply to the running command.
         self.is_closed = False
         self.backlog_bytes = 0
         self._backlog: deque[tuple[LiveMessage, LiveSubscription]] = deque()
-        self._before_command: int | None = None  # messages that the next command waits for
-        self._quota_timer: asyncio.TimerHandle | None = None
+        # How many messages of the backlog precede the waiting command; None if no command waits.
+        self._before_command: int | None = None
+        self._quota_timer: asyncio.TimerHandle | None = None  # set while the quota pauses sending
 
     @property
     def is_subscribed(self) -> bool:
@@ -149,6 +152,7 @@ class ChannelSubscriber:
     # --- messages
 
     def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:
+        """Sends or queues a message once for each matching subscription, and returns how often."""
         rights = self._session.channel_rights
         if rights.context.authorizer is not None:
             message.spent_us += _CHECK_US
@@ -173,7 +177,7 @@ class ChannelSubscriber:
             if self._has(subscription):
                 self._send(message, subscription)
             else:
-                self._client.output.charge(_ENTRY_BYTES)
+                self._client.output.charge(_ENTRY_BYTES)  # Skipping also counts as work.
 
     def take_reply_turn(self) -> bool:
         """Lets the next command start, or returns False while messages that preceded it wait. The
@@ -195,6 +199,7 @@ class ChannelSubscriber:
         return self.tables[_form_of(subscription)].get(subscription.pattern) is subscription
 
     def _may_send(self) -> bool:
+        """Returns whether a message can be sent now. Starts the timer if the quota forbids it."""
         if self.is_holding or self._quota_timer is not None or not self._client.is_writable:
             return False
         if pause_s := self._api.delivery_pause_s(self._session.channel_rights.context):

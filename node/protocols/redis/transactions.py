@@ -129,20 +129,22 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
 
 
 async def _run_all(session: ClientSession, requests: Requests) -> Reply:
+    """Runs the queued commands, and returns EXEC's reply."""
     committed: Iterator[Reply] = iter(())  # replies to the atomic commands up to `last_committed`
-    last_committed = -1
+    last_committed = -1  # an index in `requests`
     replies: list[Reply] = []
     bytes_left = EXEC_REPLY_BYTES_MAX
-    has_written = False
+    has_written = False  # Once it is true, EXEC can no longer be reported as discarded.
     unpublished: list[int] = []  # the indexes of deferred PUBLISHes
     for at, (command, request) in enumerate(requests):
         if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
             await asyncio.sleep(0)
         if command.name in PUBLISHING:
             unpublished.append(at)
-            replies.append(None)
+            replies.append(None)  # `_publish` fills it in.
             continue
         if command.name in SUBSCRIBING and unpublished:
+            # A change of subscriptions must not affect the PUBLISHes that were queued before it.
             await _publish(session, requests, unpublished, replies)
             has_written = True
         if at > last_committed and command.name in _ATOMIC:
@@ -167,7 +169,7 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
         replies.append(encoded)
         bytes_left -= sum(map(len, encoded))
         if EXEC_REPLY_BYTES_MAX - bytes_left > UNRESERVED_BYTES_MAX:
-            await session.await_room()
+            await session.await_room()  # reserves memory for a large reply
         session.client.server.counted.count(command.label)
     await _publish(session, requests, unpublished, replies)
     return replies
@@ -215,21 +217,25 @@ def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
         if (at - first) % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1 or len(keys) > 16:
             yield _COMMANDS_PER_TURN + len(request)
         if kind := _ATOMIC.get(command.name):
+            key = keys[0]
             deletes = kind == "expire" and may_delete(command.name, request)
             if kind == "expire":
                 expiries += 1
-            if keys[0] in barriers["xadd" if deletes else kind] or expiries > EXPIRY_CHANGES_MAX:
+            # Like an XADD, a deletion is noticed by every command on its key.
+            would_be_noticed = key in barriers["xadd" if deletes else kind]
+            if would_be_noticed or expiries > EXPIRY_CHANGES_MAX:
                 break
             indexes.append(at)
             if deletes:
                 for blocked in barriers.values():
-                    blocked.add(keys[0])
-            elif kind == "expire" and keys[0] not in created:
-                barriers["xadd"].add(keys[0])  # It must not find the stream of a later XADD.
-            elif kind == "xadd" and all(
-                word[:11].lower() != b"nomkstream" for word in request[2:9]
-            ):
-                created.add(keys[0])
+                    blocked.add(key)
+            elif kind == "expire" and key not in created:
+                barriers["xadd"].add(key)  # It must not find the stream of a later XADD.
+            elif kind == "xadd":
+                # The slices bound the work for a command with many or huge arguments.
+                options = request[2:9]
+                if all(word[:11].lower() != b"nomkstream" for word in options):
+                    created.add(key)
         elif not keys and command.name not in _NEUTRAL:
             break
         else:
@@ -252,18 +258,18 @@ async def _commit(session: ClientSession, requests: Requests) -> Iterator[Reply]
 
 
 async def _try_commit(session: ClientSession, requests: Requests) -> Iterator[Reply]:
-    args: dict[str, list[list[bytes]]] = {kind: [] for kind in _ATOMIC.values()}
+    args_by_kind: dict[str, list[list[bytes]]] = {kind: [] for kind in _ATOMIC.values()}
 
     def sort_by_kind(queued: tuple[Command, list[bytes]]) -> None:
         command, request = queued
-        args[_ATOMIC[command.name]].append(request[1:])
+        args_by_kind[_ATOMIC[command.name]].append(request[1:])
 
     await session.api.work.run(mapped(sort_by_kind, requests, 1))
     names = [command.name for command, _ in requests if command.name in EXPIRY_CHANGES]
-    expiries = ExpiryChanges(session, list(zip(names, args["expire"], strict=True)))
+    expiries = ExpiryChanges(session, list(zip(names, args_by_kind["expire"], strict=True)))
     await expiries.prepare()
-    counts, acks = await prepare_xacks(session, args["xack"])
-    added = await add_atomically(session, args["xadd"], acks, expiries.admit)
+    counts, acks = await prepare_xacks(session, args_by_kind["xack"])
+    added = await add_atomically(session, args_by_kind["xadd"], acks, expiries.admit)
     replies = {"xack": iter(counts), "xadd": iter(added), "expire": iter(await expiries.replies())}
     return (next(replies[_ATOMIC[command.name]]) for command, _ in requests)
 

@@ -67,9 +67,9 @@ class ManagementCall:
     def flag(self, field: str) -> bool:
         """Returns a field of the body. As in RabbitMQ, it may be a string and defaults to false."""
         value = self.exchange.body.get(field, False)
-        return (
-            value == "true" if value in ("true", "false") else json_input.as_boolean(value, field)
-        )
+        if value in ("true", "false"):
+            return bool(value == "true")
+        return json_input.as_boolean(value, field)
 
     def text(self, field: str) -> str:
         return json_input.as_text(self.exchange.body.get(field, ""), field)
@@ -79,6 +79,7 @@ class ManagementCall:
         arguments = self.exchange.body.get("arguments") or {}
         if not isinstance(arguments, dict):
             raise bad_request("arguments", "must be an object")
+        # This rejects unpaired surrogates anywhere in the table.
         json_input.as_utf8(json.dumps(arguments, ensure_ascii=False), "arguments")
         return arguments
 
@@ -107,8 +108,11 @@ class ManagementCall:
         return not self.api.queues.is_surveyed(self.namespace or None)
 
     async def queues(self, *, containing: str = "") -> list[QueueInfo]:
-        """Returns the queues in scope. Among many, it returns only those whose names contain a
-        text, and raises RequestRefused QUOTA without one or if it is too common."""
+        """Returns the queues in scope.
+
+        With `has_many_queues`, it returns only those whose names include `containing`, and raises
+        RequestRefused QUOTA if that text is empty or matches too many.
+        """
         request = ListQueuesRequest(**self.scope)
         if not self.has_many_queues:
             return await self.all_pages(self.api.queues.list_queues, request, "queues")
@@ -153,7 +157,7 @@ def missing(text: str) -> HttpRefused:
 
 
 def refusal_of(error: QuorumqError) -> RequestRefused:
-    """Takes an error of a LocalClient."""
+    """Returns the refusal that a LocalClient has wrapped in an error of the client library."""
     cause = error.__cause__
     return cause if isinstance(cause, RequestRefused) else RequestRefused("BAD_REQUEST", str(error))
 

@@ -61,31 +61,43 @@ async def export(call: ManagementCall) -> JsonReply:
     def render() -> JsonObject:
         for queue in queues:
             queue.policy.ClearField("priority_max")  # JMS queues have it, but no policy can.
-        kept = {(queue.namespace, queue.name) for queue in queues}
+        exported_queues = {(queue.namespace, queue.name) for queue in queues}
         sections = {
             "parameters": _parameters(policies, hosts),
             "policies": policy_items(policies, queues, exchanges),
             "queues": [*map(_queue, queues)],
             "exchanges": [*map(exchange_item, exchanges)],
             "bindings": [
-                binding_item(one)
-                for one in bindings
-                if not one.queue or (one.namespace, one.queue) in kept
+                binding_item(binding)
+                for binding in bindings
+                if not binding.queue or (binding.namespace, binding.queue) in exported_queues
             ],
         }
-        items = [item for section in sections.values() for item in section]
         if call.namespace:
-            for item in items:
-                del item["vhost"]
-            return head | {"original_vhost_name": vhost_of(call.namespace)} | sections
-        settings = {vhost_of(one.namespace): {"metadata": metadata_of(one)} for one in hosts}
-        names = {"/", *settings, *(item["vhost"] for item in items)}
-        vhosts = [{"name": name, **settings.get(name, {})} for name in sorted(names)]
-        empty: JsonObject = {name: [] for name in (*_ACCESS_SECTIONS, "global_parameters")}
-        return head | {"vhosts": vhosts} | empty | sections
+            return head | _for_one_vhost(sections, call.namespace)
+        return head | _for_all_vhosts(sections, hosts)
 
     count = len(queues) + len(exchanges) + len(bindings) + len(policies) + len(hosts)
     return JsonReply(render, count * ITEM_BYTES)
+
+
+def _for_one_vhost(sections: dict[str, list[JsonObject]], namespace: str) -> JsonObject:
+    """Removes the virtual host from the items, so that they can be imported into any other."""
+    for items in sections.values():
+        for item in items:
+            del item["vhost"]
+    return {"original_vhost_name": vhost_of(namespace), **sections}
+
+
+def _for_all_vhosts(sections: dict[str, list[JsonObject]], hosts: list[VirtualHost]) -> JsonObject:
+    """Adds the list of virtual hosts, and the sections that are always exported empty."""
+    settings = {vhost_of(host.namespace): {"metadata": metadata_of(host)} for host in hosts}
+    in_use = {item["vhost"] for items in sections.values() for item in items}
+    vhosts = [
+        {"name": name, **settings.get(name, {})} for name in sorted({"/", *settings, *in_use})
+    ]
+    empty: JsonObject = {name: [] for name in (*_ACCESS_SECTIONS, "global_parameters")}
+    return {"vhosts": vhosts, **empty, **sections}
 
 
 async def list_parameters(call: ManagementCall) -> JsonReply:
@@ -142,7 +154,11 @@ async def _planned(call: ManagementCall, file: DefinitionsFile, report: ImportRe
 
 
 async def _compiler(call: ManagementCall, file: DefinitionsFile) -> PatternCompiler:
-    """Evaluates the patterns without a step limit in advance, so that the import runs none."""
+    """Returns a stand-in for compiling the policy patterns that could take unbounded time.
+
+    Those patterns are matched against the file's names in advance, in another process with a limit
+    on CPU time. The import then only looks up the results.
+    """
     patterns, names = await call.exchange.convert(
         call.exchange.body_bytes, lambda: unbounded_patterns(file)
     )
@@ -150,7 +166,8 @@ async def _compiler(call: ManagementCall, file: DefinitionsFile) -> PatternCompi
     results = dict(zip(patterns, found, strict=True))
 
     def compiled(pattern: str) -> Callable[[str], object]:
-        if isinstance(result := results[pattern], str):
+        result = results[pattern]  # the matching names, or the text of an error
+        if isinstance(result, str):
             raise ValueError(result)
         return result.__contains__
 

@@ -99,12 +99,13 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
 
 async def _overview_totals(call: ManagementCall) -> JsonObject:
     connections = await all_connections(call)
-    is_counted = not call.has_many_queues
-    queues = await call.queues() if is_counted else []
-    uncounted = await add_sampled_counts(call, queues) or not is_counted
+    are_listed = not call.has_many_queues
+    queues = await call.queues() if are_listed else []
+    uncounted_namespaces = await add_sampled_counts(call, queues)
+    has_totals = are_listed and not uncounted_namespaces
     rates = [connection.rates for connection in connections]
     return {
-        "queue_totals": {} if uncounted else totals_of(queues),
+        "queue_totals": totals_of(queues) if has_totals else {},
         "message_stats": {
             "publish_details": {"rate": sum((one.published_messages for one in rates), 0.0)},
             "deliver_get_details": {"rate": sum((one.delivered_messages for one in rates), 0.0)},
@@ -113,27 +114,28 @@ async def _overview_totals(call: ManagementCall) -> JsonObject:
             "connections": len(connections),
             "channels": sum(connection.channel_count for connection in connections),
             "consumers": sum(connection.consumer_count for connection in connections),
-            "queues": len(queues) if is_counted else call.api.queues.shared_count(),
+            "queues": len(queues) if are_listed else call.api.queues.shared_count(),
             "exchanges": len(await all_exchanges(call)),
         },
     }
 
 
 async def add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> set[str]:
-    """Takes counts from the cluster's shared sample, because probes must not wake every queue.
+    """Fills in the queues' message counts. They come from the cluster's sampled statistics, because
+    a monitoring probe must not wake every queue.
 
     Returns the namespaces that have a queue whose counts are unknown.
     """
     uncounted = set()
-    by_place = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
-    topics = sorted({topic for topic, _ in by_place})
+    by_subscription = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
+    topics = sorted({topic for topic, _ in by_subscription})
     for part in slices(topics, _TOPICS_PER_CALL):
         request = GetStatisticsRequest(topics=part, max_items=2 * _TOPICS_PER_CALL)
-        for one in (await call.api.admin.get_statistics(request, call.context)).subscriptions:
-            if (queue := by_place.get((one.topic, one.name))) is not None:
-                queue.ready_messages = one.backlog_records
-                queue.unacknowledged_messages = one.leased_records
-                if one.is_unknown:
+        for sample in (await call.api.admin.get_statistics(request, call.context)).subscriptions:
+            if (queue := by_subscription.get((sample.topic, sample.name))) is not None:
+                queue.ready_messages = sample.backlog_records
+                queue.unacknowledged_messages = sample.leased_records
+                if sample.is_unknown:
                     uncounted.add(queue.namespace)
     return uncounted
 
@@ -177,6 +179,7 @@ def own_listeners(call: ManagementCall) -> dict[str, str]:
     listeners = {"grpc": config.listen, "clustering": config.peer_listen}
     for protocol in sorted(("http", *PROTOCOLS)):
         if endpoint := getattr(config, f"{protocol}_listen"):
+            # One port can serve both plaintext and TLS, which RabbitMQ lists as two listeners.
             if config.tls_mode != "required" or protocol not in _TLS_LISTENER_NAMES:
                 listeners[_LISTENER_NAMES.get(protocol, protocol)] = endpoint
             if config.tls_cert_file and protocol in _TLS_LISTENER_NAMES:

@@ -60,23 +60,10 @@ async def _get(is_operator: bool, call: ManagementCall) -> JsonReply:
 async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
     """Applies the policy even if it deletes data, because the request has no way to confirm.
 
-    Applications repeat their policies at every start, so an unchanged one never deletes any.
+    Applications repeat their policies at every start. A repetition can still differ from the stored
+    policy in `matching`, the rule for queue types, and that alone must never delete data.
     """
-    body = call.exchange.body
-    json_input.as_utf8(json.dumps(body, ensure_ascii=False), "policy")
-    given = Definition("the policy", call.path["vhost"], body)
-    try:
-        if not (keys := given.table("definition").keys()):
-            raise ValueError("no policy provided")
-        if unknown := sorted(keys - {*policy_json.EFFECTIVE_KEYS, *policy_json.STORAGE_KEYS}):
-            raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
-        if problem := policy_json.unsupported_retry(given.table("definition")):
-            raise ValueError(problem)
-        policy = policy_json.policy_of(
-            given, call.namespace, call.path["name"], is_operator=is_operator
-        )
-    except (InvalidDefinitions, ValueError) as error:
-        raise RequestRefused("BAD_REQUEST", f"Validation failed: {error}") from None
+    policy = _given_policy(call, is_operator=is_operator)
     stored = await call.policies()
     is_repeated = any(policy_json.changes_only_matching(one, policy) for one in stored)
     request = pb.SetPolicyRequest(policy=policy, allow_data_loss=not is_repeated)
@@ -89,6 +76,26 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
         logger.warning(text, policy.name, policy.namespace, error, policy_json.REMATCH_ADVICE)
         return no_content()
     return no_content(is_created=not response.existed)
+
+
+def _given_policy(call: ManagementCall, *, is_operator: bool) -> pb.Policy:
+    """Validates and converts the request's body. Raises RequestRefused."""
+    body = call.exchange.body
+    json_input.as_utf8(json.dumps(body, ensure_ascii=False), "policy")  # rejects lone surrogates
+    given = Definition("the policy", call.path["vhost"], body)
+    try:
+        keys = given.table("definition").keys()
+        if not keys:
+            raise ValueError("no policy provided")
+        if unknown := sorted(keys - {*policy_json.EFFECTIVE_KEYS, *policy_json.STORAGE_KEYS}):
+            raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
+        if problem := policy_json.unsupported_retry(given.table("definition")):
+            raise ValueError(problem)
+        return policy_json.policy_of(
+            given, call.namespace, call.path["name"], is_operator=is_operator
+        )
+    except (InvalidDefinitions, ValueError) as error:
+        raise RequestRefused("BAD_REQUEST", f"Validation failed: {error}") from None
 
 
 async def _delete(is_operator: bool, call: ManagementCall) -> JsonReply:

@@ -43,6 +43,7 @@ async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
 
 
 async def list_queues(call: ManagementCall) -> JsonReply:
+    # The name filter applies only to paged lists. The broker can apply a plain text early.
     is_searched = "page" in call.query and not call.is_set("use_regex")
     infos = await call.queues(containing=call.query.get("name", "") if is_searched else "")
     definitions = await _definitions(call, infos)
@@ -116,13 +117,15 @@ async def _complete(
     by_name = {(item["vhost"], item["name"]): item for item in items}
     if listing.wants(call, _NODE_FIELDS):
         await _add_nodes(call, [(item, infos[key]) for key, item in by_name.items()])
-    is_off = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
-    if is_off or not listing.wants(call, _COUNT_FIELDS):
+    are_counts_disabled = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
+    if are_counts_disabled or not listing.wants(call, _COUNT_FIELDS):
         return
     for names in slices(sorted({name for _, name in by_name}), PAGE_SIZE_MAX):
         request = pb.ListQueuesRequest(names=names, with_counts=True, **call.scope)
         for info in await call.all_pages(call.api.queues.list_queues, request, "queues"):
-            by_name.get((vhost_of(info.namespace), info.name), {}).update(_counts(info))
+            key = vhost_of(info.namespace), info.name
+            if key in by_name:  # The name may also exist in other virtual hosts.
+                by_name[key].update(_counts(info))
 
 
 async def _add_nodes(
@@ -133,6 +136,7 @@ async def _add_nodes(
     def name_of(worker_id: int) -> str:
         return node_name(topology.node_of(worker_id))
 
+    # A replicated queue is stored in a topic. An exclusive one has none.
     replicated = {info.topic: item for item, info in queues if info.topic}
     topics = await topology.find_topics(replicated, call.context, within_s=0, is_for_sending=False)
     for name, topic in topics.items():
@@ -164,6 +168,7 @@ async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _
 
 def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
     # There is no `delivery_limit`: NServiceBus would answer any value with a new policy.
+    # Settings stored beside the queue's arguments are shown as a policy for this queue alone.
     own = arguments.policy_definition(info.policy)
     own_name = own_policy_identity("queue", info.name)[0] if own else None
     definition = own | definitions(info.namespace, info.policy_name, info.operator_policy_name)
@@ -185,7 +190,7 @@ def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
 
 
 def _counts(info: pb.QueueInfo) -> JsonObject:
-    if not info.HasField("ready_messages"):
+    if not info.HasField("ready_messages"):  # The leader has not answered.
         return {"state": "down"}
     counts = totals_of([info]) | {
         "state": "running",

@@ -169,7 +169,8 @@ class ManagementApi:
         if status == 401 and not is_from_browser(request.headers):
             headers["WWW-Authenticate"] = 'Basic realm="quorumq"'
         if status == 405:
-            headers["Allow"] = ", ".join(_resolve(request)[0])
+            handlers_by_method, _ = _resolve(request)
+            headers["Allow"] = ", ".join(handlers_by_method)
         error = {
             "error": _ERROR_BY_STATUS.get(status, "bad_request"),
             "reason": refused.error.message,
@@ -222,7 +223,18 @@ def _resolve(request: web.Request) -> tuple[Mapping[str, Handler], dict[str, str
     segments = _segments(request)
     for template, handlers in _TEMPLATES:
         if len(template) == len(segments):
-            pairs = list(zip(template, segments, strict=True))
-            if all(given if part[0] == ":" else given == part for part, given in pairs):
-                return handlers, {part[1:]: given for part, given in pairs if part[0] == ":"}
+            values = _placeholder_values(template, segments)
+            if values is not None:
+                return handlers, values
     return {}, {}
+
+
+def _placeholder_values(template: list[str], segments: list[str]) -> dict[str, str] | None:
+    """Returns None unless the segments match. A placeholder `:name` takes any non-empty one."""
+    values = {}
+    for part, segment in zip(template, segments, strict=True):
+        if part.startswith(":") and segment:
+            values[part[1:]] = segment
+        elif part != segment:
+            return None
+    return values

@@ -34,8 +34,9 @@ from node.v1.provisioning_pb2 import ComparePasswordRequest
 from quorumq.errors import QuorumqError
 from quorumq.v1 import security_pb2 as pb
 
-TAGS_NOTE = ""  # The note of a permission has its namespace as key.
+TAGS_NOTE = ""  # the key of the note with the tags; that of a permission is its namespace
 LIMITS_ADVICE = "`quorumq quota set --principal` limits a user's connections to each node"
+# The tags that stand for a right on the cluster. Other tags are only stored.
 _CLUSTER_RIGHTS = {"administrator": pb.ACL_ACTION_ADMIN, "monitoring": pb.ACL_ACTION_DESCRIBE}
 # A tool that sends back the user that it has read must not remove the password.
 _HIDDEN_HASH = "*"
@@ -72,8 +73,11 @@ def permissions_of(account: Account) -> dict[str, list[pb.AclEntry]]:
     by_namespace = defaultdict[str, list[pb.AclEntry]](list)
     by_namespace.update((key, []) for key in account.notes if key != TAGS_NOTE)
     for entry in account.entries:
-        if entry.topic not in ("", ALL_TOPICS) and ":" not in entry.topic:
-            by_namespace[entry.topic.partition("/")[0]].append(entry)
+        # This excludes the cluster, all namespaces, and consumer groups and transactional ids.
+        is_in_namespace = entry.topic not in ("", ALL_TOPICS) and ":" not in entry.topic
+        if is_in_namespace:
+            namespace, _, _ = entry.topic.partition("/")
+            by_namespace[namespace].append(entry)
     return by_namespace
 
 
@@ -106,25 +110,24 @@ async def put_user(call: ManagementCall) -> JsonReply:
     name = call.path["user"]
     existing = await find_accounts(call)
     tags = _given_tags(call)
-    alteration = await _password_change(call, is_new=not existing)
-    held = [entry for account in existing for entry in _entries_of_tags(account)]
+    password_change = await _password_change(call, is_new=not existing)
+    old_rights = [entry for account in existing for entry in _entries_of_tags(account)]
     actions = [action for tag, action in _CLUSTER_RIGHTS.items() if tag in tags]
-    wanted = [pb.AclEntry(principal=name, action=action, cluster=True) for action in actions]
-    is_caller = name == call.context.principal.name
-    if existing and is_caller and "administrator" not in tags:
-        raise bad_request("tags", "a user cannot remove its own tag administrator")
-    if existing and "administrator" in tags and "administrator" not in _shown_tags(existing[0]):
-        _refuse_narrower_permissions(existing[0])
+    new_rights = [pb.AclEntry(principal=name, action=action, cluster=True) for action in actions]
+    if existing:
+        _check_new_tags(call, existing[0], tags)
     await security.ensure_user_notes()
     if not existing:
         with ignoring("ALREADY_EXISTS"):
             await security.create_user(pb.CreateUserRequest(name=name), call.context)
     await security.set_user_note(name, TAGS_NOTE, tags, call.context)
-    kept = [entry for entry in wanted if any(includes(one, entry) for one in held)]
-    await replace_rights(call, held, kept)
-    if alteration is not None:
-        await security.alter_user(alteration, call.context)
-    await replace_rights(call, kept, wanted)
+    common_rights = [
+        entry for entry in new_rights if any(includes(one, entry) for one in old_rights)
+    ]
+    await replace_rights(call, old_rights, common_rights)
+    if password_change is not None:
+        await security.alter_user(password_change, call.context)
+    await replace_rights(call, common_rights, new_rights)
     return no_content(is_created=not existing)
 
 
@@ -148,6 +151,14 @@ def _given_tags(call: ManagementCall) -> list[str]:
     if "impersonator" in tags:
         raise bad_request("tags", "impersonator is not supported")
     return tags
+
+
+def _check_new_tags(call: ManagementCall, account: Account, tags: list[str]) -> None:
+    is_caller = call.path["user"] == call.context.principal.name
+    if is_caller and "administrator" not in tags:
+        raise bad_request("tags", "a user cannot remove its own tag administrator")
+    if "administrator" in tags and "administrator" not in _shown_tags(account):
+        _refuse_narrower_permissions(account)
 
 
 def _refuse_narrower_permissions(account: Account) -> None:
@@ -187,6 +198,12 @@ async def _password_change(call: ManagementCall, *, is_new: bool) -> pb.AlterUse
             return None
     if len(password.encode()) >= PASSWORD_BYTES_MIN:
         return pb.AlterUserRequest(name=name, password=password)
+    return _change_by_hash(name, given)
+
+
+def _change_by_hash(name: str, given: JsonObject) -> pb.AlterUserRequest:
+    """Sets a given hash, or that of a password which is too short for AlterUser, as an import of
+    definitions does. With neither, the request removes the password."""
     report = ImportReport()
     hashed = password_hash_of(ImportItem("user", "", name), Definition("", "", given), report)
     if report.findings:
@@ -214,6 +231,7 @@ def _entries_of_tags(account: Account) -> list[pb.AclEntry]:
 
 
 def _shown_tags(account: Account) -> list[str]:
+    """Returns the stored tags, corrected by the rights that the user now has on the cluster."""
     actions = {entry.action for entry in _entries_of_tags(account)}
     held = [tag for tag, action in _CLUSTER_RIGHTS.items() if action in actions]
     given = account.notes.get(TAGS_NOTE, ())

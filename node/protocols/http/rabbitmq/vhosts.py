@@ -1,4 +1,8 @@
-"""Serves /api/vhosts and /api/vhost-limits."""
+"""Serves /api/vhosts and /api/vhost-limits.
+
+A virtual host is a namespace, and `/` is the default one. It need not be created, so it may have
+queues but no stored `VirtualHost` settings. `call.namespace` is empty if the path names none.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +91,8 @@ def metadata_of(host: VirtualHost) -> JsonObject:
 
 
 async def _items(call: ManagementCall) -> list[JsonObject]:
+    """Describes the path's virtual host, or all. Message totals are left out if the queues are too
+    many to list, or if the counts of one are unknown."""
     hosts = {host.namespace: host for host in await require_hosts(call)}
     with_counts = wants_counts(call, *TOTALS) and not call.has_many_queues
     queues: dict[str, list[QueueInfo]] = defaultdict(list)
@@ -94,15 +100,7 @@ async def _items(call: ManagementCall) -> list[JsonObject]:
     uncounted = await add_sampled_counts(call, listed) if with_counts else set()
     for queue in listed:
         queues[queue.namespace].append(queue)
-    namespaces = {call.namespace}
-    if not call.namespace:
-        namespaces = {*map(namespace_of, call.server.node.config.amqp_virtual_hosts)} or {
-            DEFAULT_NAMESPACE,
-            *hosts,
-            *queues,
-            *(_shared_namespaces(call) if call.has_many_queues else ()),
-            *(exchange.namespace for exchange in await all_exchanges(call)),
-        }
+    namespaces = await _shown_namespaces(call, in_use=[*hosts, *queues])
 
     def item_of(namespace: str) -> JsonObject:
         metadata = metadata_of(hosts.get(namespace) or VirtualHost())
@@ -112,6 +110,20 @@ async def _items(call: ManagementCall) -> list[JsonObject]:
         return item
 
     return await call.convert(len(namespaces), lambda: [*map(item_of, namespaces)])
+
+
+async def _shown_namespaces(call: ManagementCall, in_use: list[str]) -> set[str]:
+    """Returns the path's namespace, or else the configured ones, or else all that hold anything."""
+    if call.namespace:
+        return {call.namespace}
+    if configured := call.server.node.config.amqp_virtual_hosts:
+        return {*map(namespace_of, configured)}
+    return {
+        DEFAULT_NAMESPACE,
+        *in_use,
+        *(_shared_namespaces(call) if call.has_many_queues else ()),
+        *(exchange.namespace for exchange in await all_exchanges(call)),
+    }
 
 
 def _shared_namespaces(call: ManagementCall) -> list[str]:

@@ -2,6 +2,10 @@
 
 A binding is Kafka's form of an ACL: a resource pattern, a principal, a host, an operation, and
 whether that is allowed or denied. The numbers below are those of the Kafka protocol.
+
+The broker's form is an `AclRule`, whose `topic` names any resource: it is empty for the cluster,
+`namespace/name` for a topic, and has a fixed prefix for a group or a transactional id. A final `*`
+makes it a prefix pattern.
 """
 
 from __future__ import annotations
@@ -36,6 +40,7 @@ ALLOW = 3
 WILDCARD = "*"
 
 _CLUSTER_NAME = "kafka-cluster"
+# A topic name with a leading underscore is stored escaped. A prefix of it lacks the suffix.
 _ESCAPED_UNDERSCORE = ".5F"
 _ESCAPED_SUFFIX = ".esc"
 
@@ -174,7 +179,7 @@ def rule_of(binding: Binding) -> AclRule:
         rule = AclRule(
             principal=principal, action=action, topic=topic, subscription="", is_deny=is_deny
         )
-        acl_rules([acl_entry(rule)])
+        acl_rules([acl_entry(rule)])  # validates the rule
     except RequestRefused as refused:
         raise invalid_request(refused.error.message) from refused
     if binding_of(rule) != binding:
@@ -188,22 +193,7 @@ def binding_of(rule: AclRule) -> Binding | None:
     """Returns None for a rule on a subscription, or on a name that Kafka clients cannot use."""
     if rule.subscription:
         return None
-    name: str | None
-    kind = Resource.TOPIC
-    is_prefix = rule.topic.endswith(WILDCARD)
-    if not rule.topic and rule.action in _ACTIONS[Resource.CLUSTER].values():
-        kind = Resource.CLUSTER
-        name = _CLUSTER_NAME
-    elif rule.topic in ("", ALL_TOPICS):
-        name = WILDCARD
-        is_prefix = False
-    elif rule.is_on_groups or rule.is_on_transactional_ids:
-        kind = Resource.GROUP if rule.is_on_groups else Resource.TRANSACTIONAL_ID
-        name = rule.topic.removeprefix(_PREFIXES[kind])
-        is_prefix = is_prefix and name != WILDCARD
-        name = name[:-1] if is_prefix else name
-    else:
-        name = _kafka_prefix(rule.topic.rstrip(WILDCARD)) if is_prefix else kafka_name(rule.topic)
+    kind, name, is_prefix = _resource_of(rule)
     if name is None:
         return None
     if rule.principal.startswith("group:"):
@@ -214,6 +204,24 @@ def binding_of(rule: AclRule) -> Binding | None:
     operation = _OPERATIONS[rule.action]
     permission = DENY if rule.is_deny else ALLOW
     return Binding(kind, name, pattern_type, principal, WILDCARD, operation, permission)
+
+
+def _resource_of(rule: AclRule) -> tuple[Resource, str | None, bool]:
+    """Returns the resource's type, its name if Kafka has one, and whether that is a prefix."""
+    is_prefix = rule.topic.endswith(WILDCARD)
+    if not rule.topic and rule.action in _ACTIONS[Resource.CLUSTER].values():
+        return Resource.CLUSTER, _CLUSTER_NAME, False
+    if rule.topic in ("", ALL_TOPICS):
+        return Resource.TOPIC, WILDCARD, False
+    if rule.is_on_groups or rule.is_on_transactional_ids:
+        kind = Resource.GROUP if rule.is_on_groups else Resource.TRANSACTIONAL_ID
+        name = rule.topic.removeprefix(_PREFIXES[kind])
+        if is_prefix and name != WILDCARD:
+            return kind, name[:-1], True
+        return kind, name, False
+    if is_prefix:
+        return Resource.TOPIC, _kafka_prefix(rule.topic.rstrip(WILDCARD)), True
+    return Resource.TOPIC, kafka_name(rule.topic), False
 
 
 def _principal(principal: str) -> str:

@@ -1,4 +1,11 @@
-"""Serves AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders."""
+"""Serves AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders.
+
+A *move* takes a partition's replicas from its `present` nodes to its `desired` ones. Unlike in
+Kafka, all partitions of a topic have one replication factor. A partition's *place* has its leader
+and its replicas, of which the first is the preferred leader.
+
+`outcome` calls a function, and returns its success or refusal as the fields of a response row.
+"""
 
 from __future__ import annotations
 
@@ -77,13 +84,13 @@ class PlacementRequests(KafkaModule):
         topic = found
         moves = self._topology.moves(found)
         # A move is cancelled by assigning the replicas that the partition had before.
-        present = {index: list(move.present) for index, move in moves.items() if _is_undoable(move)}
-        wanted = {i: present.get(i) if nodes is None else nodes for i, nodes in targets.items()}
+        former = {index: list(move.present) for index, move in moves.items() if _is_undoable(move)}
+        # None remains where there is no move to cancel, which `_move` refuses.
+        wanted = {i: former.get(i) if nodes is None else nodes for i, nodes in targets.items()}
         factor = _common_count(topic, wanted)
         if may_resize and factor and factor != topic.replication_factor:
-            return [await outcome(call, self._change_factor, call, topic, wanted, factor)] * len(
-                targets
-            )
+            result = await outcome(call, self._change_factor, call, topic, wanted, factor)
+            return [result] * len(targets)
 
         async def move(index: int) -> _Fields:
             return await outcome(call, self._move, call, topic, index, wanted[index])
@@ -165,12 +172,10 @@ class PlacementRequests(KafkaModule):
             ]
             code = failure["error_code"]
             return wire.ElectLeadersResponse(error_code=code, replica_election_results=rows)
-        rows = [
-            await _election_result(
-                call, name, await self._elect_all(call, kind, topic, asked.get(name))
-            )
-            for name, topic in topics.items()
-        ]
+        rows = []
+        for name, topic in topics.items():
+            results = await self._elect_all(call, kind, topic, asked.get(name))
+            rows.append(await _election_result(call, name, results))
         return wire.ElectLeadersResponse(replica_election_results=rows)
 
     async def _elect_all(
@@ -202,13 +207,12 @@ class PlacementRequests(KafkaModule):
             text = "only a majority elects a leader: start the nodes that are down, or use recovery"
             raise KafkaRefused(KafkaCode.ELIGIBLE_LEADERS_NOT_AVAILABLE, text)
         unavailable = KafkaCode.PREFERRED_LEADER_NOT_AVAILABLE
-        preferred = place.replicas[:1]
-        if not place.leader or preferred[0] not in place.live_voters:
-            text = f"node {preferred[0]} is not in sync" if place.leader else "there is no majority"
-            raise KafkaRefused(unavailable, text)
-        request = pb.TransferLeaderRequest(
-            topic=topic.name, partition=index, to_node_id=preferred[0]
-        )
+        if not place.leader:
+            raise KafkaRefused(unavailable, "there is no majority")
+        preferred = place.replicas[0]
+        if preferred not in place.live_voters:
+            raise KafkaRefused(unavailable, f"node {preferred} is not in sync")
+        request = pb.TransferLeaderRequest(topic=topic.name, partition=index, to_node_id=preferred)
         try:
             await self._api.admin.transfer_leader(request, call.context)
         except RequestRefused as refused:

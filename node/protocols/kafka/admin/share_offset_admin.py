@@ -1,9 +1,13 @@
-"""Serves DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets."""
+"""Serves DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets.
+
+A share group's start offset in a partition is where its unsettled records begin. Each handler maps
+Kafka's topic names to the broker's full names, calls the API for the valid ones, and then builds a
+response row for every requested name.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -59,42 +63,50 @@ class KafkaShareOffsets(KafkaModule):
         if asked is None:
             offsets = await api.describe_offsets(group, None, call.context)
             names = ((kafka_name(topic), [partition]) for topic, partition in offsets)
-            wanted = await call.merged(
+            numbers_by_topic = await call.merged(
                 (name, numbers) for name, numbers in names if name is not None
             )
-            topics = await self._topics(call, wanted)
+            topics = await self._topics(call, numbers_by_topic)
         else:
-            wanted = await call.merged((one.topic_name, one.partitions) for one in asked)
-            topics = await self._topics(call, wanted)
-            offsets = await api.describe_offsets(group, _partitions(topics, wanted), call.context)
+            numbers_by_topic = await call.merged((one.topic_name, one.partitions) for one in asked)
+            topics = await self._topics(call, numbers_by_topic)
+            offsets = await api.describe_offsets(
+                group, _partitions(topics, numbers_by_topic), call.context
+            )
 
         def partition(topic: _NamedTopic, number: int) -> Any:
             result = offsets.get((topic.full_name, number), ShareOffset())
-            start, lag = result if isinstance(result, ShareOffset) else ShareOffset()
-            fields = {} if isinstance(result, ShareOffset) else _failure(call, result)
+            fields: dict[str, Any] = {}
+            if isinstance(result, ShareOffset):
+                start, lag = result
+            else:
+                start, lag = ShareOffset()
+                fields = _failure(call, result)
             return _Described.Topic.Partition(
                 partition_index=number, start_offset=start, leader_epoch=-1, lag=lag, **fields
             )
 
         rows = []
         for name, topic in topics.items():
-            partitions = await call.rows(partition(topic, number) for number in wanted[name])
+            partitions = await call.rows(
+                partition(topic, number) for number in numbers_by_topic[name]
+            )
             rows.append(
                 _Described.Topic(topic_name=name, topic_id=topic.topic_id, partitions=partitions)
             )
         return rows
 
     async def _alter(self, call: KafkaCall, request: Any) -> Any:
-        wanted: dict[str, dict[int, int]] = {}
+        starts_by_topic: dict[str, dict[int, int]] = {}
         for requested in request.topics:
             given = ((p.partition_index, p.start_offset) for p in requested.partitions)
-            wanted.setdefault(requested.topic_name, {}).update(await call.rows(given))
+            starts_by_topic.setdefault(requested.topic_name, {}).update(await call.rows(given))
         try:
-            topics = await self._topics(call, wanted)
+            topics = await self._topics(call, starts_by_topic)
             starts = {
                 (topic.full_name, number): start
                 for name, topic in topics.items()
-                for number, start in wanted[name].items()
+                for number, start in starts_by_topic[name].items()
                 if topic.full_name
             }
             api = self._api.share_groups
@@ -108,7 +120,9 @@ class KafkaShareOffsets(KafkaModule):
 
         rows = []
         for name, topic in topics.items():
-            partitions = await call.rows(partition(topic, number) for number in wanted[name])
+            partitions = await call.rows(
+                partition(topic, number) for number in starts_by_topic[name]
+            )
             rows.append(_Altered(topic_name=name, topic_id=topic.topic_id, partitions=partitions))
         return AlterShareGroupOffsetsResponse(responses=rows)
 
@@ -134,12 +148,11 @@ class KafkaShareOffsets(KafkaModule):
         topics = {}
         for name, found in (await find_topics(self._topology, call, names)).items():
             await call.pace()
-            topics[name] = _NamedTopic("", _NO_ID)
-            with suppress(RequestRefused):
-                topic_id = (
-                    _NO_ID if isinstance(found, RequestRefused) else topic_uuid(found.topic_id)
-                )
+            topic_id = _NO_ID if isinstance(found, RequestRefused) else topic_uuid(found.topic_id)
+            try:
                 topics[name] = _NamedTopic(topic_name(name), topic_id)
+            except RequestRefused:
+                topics[name] = _NamedTopic("", _NO_ID)
         return topics
 
 

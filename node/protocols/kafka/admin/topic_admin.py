@@ -1,4 +1,8 @@
-"""Serves CreateTopics, DeleteTopics and CreatePartitions."""
+"""Serves CreateTopics, DeleteTopics and CreatePartitions.
+
+`outcomes` calls a method for each topic of a request, and turns its result or its refusal into the
+fields of that topic's response row. An *assignment* lists the nodes for a partition's replicas.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,8 @@ from quorumq.v1 import admin_pb2 as pb
 _Created = wire.CreateTopicsResponse.CreatableTopicResult
 _Deleted = wire.DeleteTopicsResponse.DeletableTopicResult
 _Grown = wire.CreatePartitionsResponse.CreatePartitionsTopicResult
+_DEFAULT = -1  # as a number of partitions or a replication factor
+_FIRST_TOPIC_ID_VERSION = 6  # of DeleteTopics
 
 
 class TopicRequests(KafkaModule):
@@ -71,9 +77,11 @@ class TopicRequests(KafkaModule):
         if assignments:
             partitions = len(assignments)
             factor = len(assignments[0].node_ids)
-        if partitions < 1 and partitions != -1:
+        if partitions == _DEFAULT:
+            partitions = self._config.kafka_default_partitions
+        elif partitions < 1:
             raise KafkaRefused(KafkaCode.INVALID_PARTITIONS, "a topic needs at least 1 partition")
-        if factor < 1 and factor != -1:
+        if factor < 1 and factor != _DEFAULT:
             text = "a topic needs at least 1 replica"
             raise KafkaRefused(KafkaCode.INVALID_REPLICATION_FACTOR, text)
         given = {config.name: config.value for config in asked.configs}
@@ -82,14 +90,14 @@ class TopicRequests(KafkaModule):
         active_nodes = len(self._topology.active_nodes())
         return new_configs(
             given,
-            partitions=self._config.kafka_default_partitions if partitions == -1 else partitions,
-            replication_factor=None if factor == -1 else odd_factor(factor, active_nodes),
+            partitions=partitions,
+            replication_factor=None if factor == _DEFAULT else odd_factor(factor, active_nodes),
         )
 
     async def _delete_topics(self, call: KafkaCall, request: Any) -> Any:
         asked: list[tuple[str | None, UUID | None]] = (
             [(topic.name, topic.topic_id) for topic in request.topics]
-            if call.version >= 6
+            if call.version >= _FIRST_TOPIC_ID_VERSION
             else [(name, None) for name in request.topic_names]
         )
         uses_ids = any(topic_id for _, topic_id in asked)
@@ -109,6 +117,7 @@ class TopicRequests(KafkaModule):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "give either a name or a topic id")
         name = name if uuid is None else names.get(uuid)
         topic = None if name is None else await find_topic(self._topology, call, name)
+        # The name may belong to a newer topic by now, so the id is compared again.
         if topic is None or uuid not in (None, topic_uuid(topic.topic_id)):
             raise KafkaRefused(KafkaCode.UNKNOWN_TOPIC_ID, "there is no topic with this id")
         request = pb.DeleteTopicRequest(name=topic.name, topic_id=topic.topic_id)
@@ -127,9 +136,10 @@ class TopicRequests(KafkaModule):
         if asked.count <= topic.partitions:
             text = f"topic {topic.name} already has {topic.partitions} partitions"
             raise KafkaRefused(KafkaCode.INVALID_PARTITIONS, text)
-        placed = _added_assignments(asked, topic)
-        if placed.assignments:
-            await self._definitions.reassign_replicas(placed, call.context)
+        reassignment = _added_assignments(asked, topic)
+        if reassignment.assignments:
+            # This only validates, so that a bad assignment adds no partitions.
+            await self._definitions.reassign_replicas(reassignment, call.context)
         request = pb.AlterTopicRequest(
             name=topic.name,
             topic_id=topic.topic_id,
@@ -137,10 +147,10 @@ class TopicRequests(KafkaModule):
             validate_only=validate_only,
         )
         await self._api.admin.alter_topic(request, call.context)
-        if placed.assignments and not validate_only:
+        if reassignment.assignments and not validate_only:
             # The cluster has placed the new partitions. They move while they are still empty.
-            placed.validate_only = False
-            await self._definitions.reassign_replicas(placed, call.context)
+            reassignment.validate_only = False
+            await self._definitions.reassign_replicas(reassignment, call.context)
 
 
 def _name(topic: Any) -> str:
@@ -151,7 +161,7 @@ def _new_assignments(asked: Any) -> list[own.ReplicaAssignment]:
     """Returns the assignments of a new topic in the order of its partitions."""
     if not asked.assignments:
         return []
-    if (asked.num_partitions, asked.replication_factor) != (-1, -1):
+    if asked.num_partitions != _DEFAULT or asked.replication_factor != _DEFAULT:
         text = "an assignment excludes a number of partitions and a replication factor"
         raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
     given = sorted(asked.assignments, key=lambda one: one.partition_index)
@@ -172,7 +182,8 @@ def _added_assignments(asked: Any, topic: Topic) -> own.ReassignReplicasRequest:
     )
     for partition, one in enumerate(asked.assignments or (), topic.partitions):
         count = len(one.broker_ids)
-        if factor not in (count, count | 1):  # An even number is rounded up, as at creation.
+        odd_count = count | 1  # An even number is rounded up, as at creation.
+        if factor not in (count, odd_count):
             raise _bad_assignment(f"the partitions of {topic.name} have {factor} replicas")
         request.assignments.add(partition=partition, node_ids=one.broker_ids)
     added = asked.count - topic.partitions

@@ -1,4 +1,8 @@
-"""Serves the requests with which tools inspect and abort transactions."""
+"""Serves the requests with which tools inspect and abort transactions.
+
+`kafka-transactions.sh abort` sends WriteTxnMarkers, with which Kafka's coordinators end a
+transaction in a partition. Only aborts are accepted here.
+"""
 
 from __future__ import annotations
 
@@ -58,10 +62,11 @@ class KafkaTransactionAdmin(KafkaModule):
 
     async def _list(self, call: KafkaCall, request: Any) -> Any:
         response = wire.ListTransactionsResponse
-        states = set(request.state_filters)
-        ids = set(request.producer_id_filters)
+        # An empty filter selects everything.
+        state_filter = set(request.state_filters)
+        id_filter = set(request.producer_id_filters)
         asked = pb.ListTransactionsRequest(
-            include_idle=not states or not states.isdisjoint(_IDLE_STATES),
+            include_idle=not state_filter or not state_filter.isdisjoint(_IDLE_STATES),
             older_than_ms=max(request.duration_filter, 0),
             page_size=_PAGE_SIZE,
         )
@@ -70,7 +75,7 @@ class KafkaTransactionAdmin(KafkaModule):
         try:
             transactions = await self._coordinated_here(call, asked)
         except RequestRefused as refused:
-            if refused.reason != "FEATURE_NOT_ENABLED":
+            if refused.reason != "FEATURE_NOT_ENABLED":  # Then there are no transactions to list.
                 # This is the only code that makes the Java client repeat the request.
                 retry = KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
                 code = call.fail(retry if refused.error.retriable else refused)
@@ -81,10 +86,10 @@ class KafkaTransactionAdmin(KafkaModule):
                 transaction_state=_STATES[info.state],
             )
             for info in transactions
-            if (not states or _STATES[info.state] in states)
-            and (not ids or info.producer_id in ids)
+            if (not state_filter or _STATES[info.state] in state_filter)
+            and (not id_filter or info.producer_id in id_filter)
         )
-        unknown = sorted(states - _KNOWN_STATES)
+        unknown = sorted(state_filter - _KNOWN_STATES)
         return response(error_code=code, unknown_state_filters=unknown, transaction_states=listed)
 
     async def _coordinated_here(
@@ -159,6 +164,7 @@ class KafkaTransactionAdmin(KafkaModule):
         return entry(partition_index=partition, **SUCCESS, active_producers=states)
 
     async def _producers_of(self, call: KafkaCall, name: str, partition: int) -> list[ProducerInfo]:
+        """Returns all producers with an open transaction, and the most recently active others."""
         topic = checked_name(name, partition)
         asked = ListProducersRequest(topic=topic, partition=partition, page_size=_PAGE_SIZE)
         busy = list[ProducerInfo]()
@@ -218,12 +224,11 @@ def _kafka_epoch(producer: ProducerInfo) -> int:
 
 def _producer_state(producer: ProducerInfo, now_ms: int) -> Any:
     has_records = producer.HasField("transaction_first_offset")
+    has_sequence = producer.HasField("last_sequence")
     return _ProducersTopic.PartitionResponse.ProducerState(
         producer_id=producer.producer_id,
         producer_epoch=_kafka_epoch(producer),
-        last_sequence=producer.last_sequence % _SEQUENCE_WRAP
-        if producer.HasField("last_sequence")
-        else -1,
+        last_sequence=producer.last_sequence % _SEQUENCE_WRAP if has_sequence else -1,
         last_timestamp=now_ms - producer.idle_ms,
         coordinator_epoch=-1,
         current_txn_start_offset=producer.transaction_first_offset if has_records else -1,

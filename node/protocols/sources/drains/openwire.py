@@ -1,6 +1,8 @@
 """Drains ActiveMQ over OpenWire, which carries every part of a JMS message.
 
-`JmsConnection` in jms.py and `QueueReader` in model.py describe the methods implemented here.
+`JmsConnection` in jms.py and `QueueReader` in model.py describe the methods implemented here. A
+message's *blocker* says why it cannot be moved. A connection has one session, and on the wire each
+frame is its size, a type byte and the fields of a command.
 """
 
 from __future__ import annotations
@@ -58,21 +60,27 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         return c.ConsumerId(self._id, 1, 1)
 
     async def announced(self, topic: str) -> list[str]:
-        consumer = c.OpenConsumer(None, False, c.WireTopic(topic), _ADVISORY_PREFETCH)
+        """Returns the names of the destinations that an advisory topic announces."""
+        consumer = c.OpenConsumer(destination=c.WireTopic(topic), prefetch=_ADVISORY_PREFETCH)
         await self._subscribe(consumer)
         # The first advisory for a second consumer marks the end of the list.
         await self._call(replace(consumer, consumer=c.ConsumerId(self._id, 1, 2)))
-        names: dict[str, bool] = {}
-        while dispatch := await self._next_dispatch(ANSWER_S if names else ADVISORY_WAIT_S):
+        exists_by_name: dict[str, bool] = {}
+        while dispatch := await self._next_dispatch(
+            ANSWER_S if exists_by_name else ADVISORY_WAIT_S
+        ):
             if dispatch.consumer != self._consumer:
                 break
             info = dispatch.message and dispatch.message.structure
             if isinstance(info, c.DestinationInfo) and info.destination:
-                names[info.destination.name or ""] = info.change == c.DestinationChange.ADD
-        return [name for name, exists in names.items() if exists]
+                exists_by_name[info.destination.name or ""] = info.change == c.DestinationChange.ADD
+        return [name for name, exists in exists_by_name.items() if exists]
 
     async def browse(self, queue: str, count: int) -> list[str]:
-        await self._subscribe(c.OpenConsumer(None, True, c.WireQueue(queue), count + 1))
+        """Returns the blocker, or an empty string, for each of the first `count` messages."""
+        await self._subscribe(
+            c.OpenConsumer(is_browser=True, destination=c.WireQueue(queue), prefetch=count + 1)
+        )
         blockers = list[str]()
         while len(blockers) < count:
             frame = self._early.popleft() if self._early else await self.answer()
@@ -84,7 +92,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
 
     async def consume(self, queue: str, window: int) -> None:
         self._queue = queue
-        consumer = c.OpenConsumer(None, False, c.WireQueue(queue), window)
+        consumer = c.OpenConsumer(destination=c.WireQueue(queue), prefetch=window)
         await self._subscribe(replace(consumer, is_exclusive=True, dispatch_async=True))
 
     async def take(self, wait_s: float) -> TakenMessage | None:
@@ -97,13 +105,11 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         return await self._taken(dispatch.message, self._queue)
 
     async def acknowledge(self, messages: Sequence[TakenMessage]) -> None:
-        head = c.WireQueue(self._queue), None, self._consumer, c.AckType.INDIVIDUAL
+        common_fields = c.WireQueue(self._queue), None, self._consumer, c.AckType.INDIVIDUAL
         ids = (cast("c.MessageId", message.receipt) for message in messages)
-        self.send(
-            b"".join(
-                encode_frame(c.MessageAck(*head, message_id, message_id, 1)) for message_id in ids
-            )
-        )
+        # The other fields are the first id, the last id and the number of messages.
+        acks = [c.MessageAck(*common_fields, message_id, message_id, 1) for message_id in ids]
+        self.send(b"".join(map(encode_frame, acks)))
 
     async def _taken(self, wire: c.WireMessage, queue: str) -> TakenMessage:
         """Converts a message by encoding it again and decoding it with the listener's codec."""
@@ -114,11 +120,12 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         try:
             reader = WireReader(frame, COMMAND_HEAD.size)
             head = read_message_head(reader)
-            parts = read_message(frame, head, reader.at, Destination(Kind.QUEUE, queue))
-            await self.broker.api.work.run(filling(*parts))
+            message, body, properties, is_compressed = read_message(
+                frame, head, reader.at, Destination(Kind.QUEUE, queue)
+            )
+            await self.broker.api.work.run(filling(message, body, properties, is_compressed))
         except (MalformedFrame, JmsError) as error:
             return TakenMessage(receipt, blocker=f"it is invalid here: {error}")
-        message = parts[0]
         if receipt is not None and receipt.text:
             message.message_id = receipt.text
         return taken_message(receipt, message)
@@ -135,6 +142,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         await self._call(replace(consumer, consumer=self._consumer))
 
     async def _call(self, command: c.WireCommand) -> None:
+        """Awaits a command's response. Messages that precede a new consumer's go to `_early`."""
         self.send(encode_frame(replace(command, wants_response=True)))
         while True:
             frame = await self.answer()
@@ -173,6 +181,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
         if not INT.size < end <= MESSAGE_FRAME_BYTES_MAX:
             if end <= INT.size or buffer[INT.size] != c.MessageDispatch.TYPE:
                 raise SourceError(_OTHER_PROTOCOL)
+            # The message is too large. `_feed` drops the rest, so that later frames can be parsed.
             self._skipping = end - len(buffer)
             buffer.clear()
             raise UnstorableMessage(f"it exceeds the limit of {BYTES_LIMIT} bytes")
@@ -188,6 +197,7 @@ class _OpenWireConnection(JmsConnection[c.Structure]):
             raise SourceError(f"{_OTHER_PROTOCOL}: {error}") from None
 
     def _checked(self, frame: c.Structure) -> c.Structure:
+        """Returns the frame, unless it reports an error or shows the source to be this cluster."""
         if isinstance(frame, c.ExceptionResponse | c.AsyncError):
             thrown = frame.exception or c.Throwable()
             raise SourceError(f"the source says: {thrown.message or thrown.class_name}")

@@ -4,8 +4,10 @@ A source may drop a message that has returned to it too often: RabbitMQ's quorum
 20 returns. So a drain holds its messages while the queue here refuses them, reconnects only when
 there is room, and does not take an unstorable message again by itself.
 
-"Here" is this cluster. The window is the number of messages held without an acknowledgement.
-`MirrorRun.is_draining` means that a planned promotion waits for the source to become empty.
+"Here" is this cluster: a `QueueReader` takes from the source, and a `QueueSink` stores here. The
+*window* is the number of messages held without an acknowledgement. A message's *blocker* says why
+it cannot be stored. `MirrorRun.is_draining` means that a planned promotion, which ends the
+mirroring, waits for the source to become empty.
 """
 
 from __future__ import annotations
@@ -42,9 +44,9 @@ _QUIET_FAILURES = 4  # refusals in a row before the mirror's status shows them
 
 
 class _State(Enum):
-    DISCONNECTED = auto()
+    DISCONNECTED = auto()  # at first, and after a failure in either other state
     READING = auto()
-    EMPTY = auto()  # The source has confirmed that, during a planned promotion.
+    EMPTY = auto()  # confirmed during a planned promotion; a new message leads back to READING
 
 
 class QueueDrain:
@@ -57,11 +59,12 @@ class QueueDrain:
         self._run = broker.run
         self._queue = queue
         self._opening = opening
+        # The queue's row in the mirror's status.
         self._progress = Progress(queue.name, self._run.context.now_ms(), queue.messages)
-        self._sink: QueueSink | None = None
+        self._sink: QueueSink | None = None  # created once, and kept across reconnections
         self._state = _State.DISCONNECTED
         self._was_refused = False  # The queue here has refused the last batch.
-        self._failures = 0
+        self._failures = 0  # connections that have failed in a row
 
     @property
     def is_done(self) -> bool:
@@ -117,40 +120,48 @@ class QueueDrain:
     async def _window(self, sink: QueueSink) -> int:
         """Returns how many messages to hold. Raises RequestRefused if none should be taken yet."""
         backlog = await self._broker.backlog(self._queue)
-        source = backlog.config
+        source_config = backlog.config
         is_limited = await sink.has_limit()
         try:
             await sink.require_no_loss(backlog)
             if self._was_refused or backlog.messages:
                 await sink.require_room()
         except RequestRefused:
-            if not source.HasField("idle_expiry_ms"):
+            if not source_config.HasField("idle_expiry_ms"):
                 raise
-            is_limited = True  # Without a consumer, the source would delete the whole queue.
+            # Without a consumer, the source would delete the whole queue as idle. So the drain
+            # connects despite the refusal, but holds few messages.
+            is_limited = True
         if not (is_limited or self._run.config.bytes_per_s):
             return WINDOW
-        if source.HasField("delivery_limit"):  # The last of n messages may return n times.
-            return max(1, min(LIMITED_WINDOW, source.delivery_limit))
+        if source_config.HasField("delivery_limit"):  # The last of n messages may return n times.
+            return max(1, min(LIMITED_WINDOW, source_config.delivery_limit))
         return LIMITED_WINDOW
 
     async def _move_batch(self, reader: QueueReader, sink: QueueSink) -> None:
         progress = self._progress
         batch = await _take_batch(reader, wait_s=0)
         if not batch:
-            if not reader.waiting:
+            if not reader.waiting:  # The status shows no lag during the wait below.
                 progress.behind_since_ms = None
                 progress.lag_records = 0
             wait_s = _PROMOTING_IDLE_S if self._run.is_draining else _IDLE_S
             batch = await _take_batch(reader, wait_s)
-        if not batch:
+        if batch:
+            await self._move_all(reader, sink, batch)
+        else:
             await self._note_idle(reader)
-            return
+
+    async def _move_all(
+        self, reader: QueueReader, sink: QueueSink, batch: list[TakenMessage]
+    ) -> None:
+        """Moves a batch. If its last message has a blocker, this then raises UnstorableMessage."""
+        progress = self._progress
         self._state = _State.READING
         progress.notice = ""
         now_ms = self._run.context.now_ms()
-        progress.behind_since_ms = min(
-            now_ms, batch[0].sent_at_ms or progress.behind_since_ms or now_ms
-        )
+        oldest_ms = batch[0].sent_at_ms or progress.behind_since_ms or now_ms
+        progress.behind_since_ms = min(now_ms, oldest_ms)  # The sender's clock may be ahead.
         storable = batch[:-1] if batch[-1].blocker else batch
         moved = 0
         while moved < len(storable):
@@ -177,7 +188,8 @@ class QueueDrain:
     async def _move_some(
         self, reader: QueueReader, sink: QueueSink, messages: Sequence[TakenMessage]
     ) -> int:
-        """Returns how many of the first messages have been moved, which is at least one."""
+        """Moves as many of the first messages as fit, and returns their number. While none can be
+        stored, it retries and keeps its hold on them at the source."""
         failures = 0
         while True:
             try:
@@ -224,8 +236,8 @@ async def _commit(reader: QueueReader, sink: QueueSink, messages: Sequence[Taken
     try:
         return await attempt()
     except asyncio.CancelledError:
-        # Each pause, promotion or other change of the mirror gets here. It must not leave messages
-        # on both sides.
+        # Each pause, promotion or other change of the mirror cancels the drain. One more attempt
+        # keeps it from leaving messages both here and at the source.
         with suppress(*FAILURES, UnstorableMessage):
             await wait_at_most(_FINISH_TIMEOUT_S, attempt())
         raise

@@ -88,6 +88,8 @@ class RabbitmqManagement:
 
 
 def _queue(item: dict[str, Any]) -> SourceQueue:
+    """Converts an item of `/api/queues`. A `blocker` says why the queue cannot be drained, and
+    `detail` has the warnings that a dry run shows."""
     messages = int(item.get("messages") or 0)
     blocker = ""
     config = _config(item)
@@ -112,7 +114,7 @@ def _queue(item: dict[str, Any]) -> SourceQueue:
     if config.HasField("delivery_limit"):
         detail += f"; each interruption counts toward its delivery limit of {config.delivery_limit}"
     size = int(item.get("message_bytes") or 0)
-    if size > max(1, messages) * MESSAGE_BYTES_MAX:
+    if size > max(1, messages) * MESSAGE_BYTES_MAX:  # Even the average message is too large.
         detail += f"; it will stop at a message of more than {MESSAGE_BYTES_MAX} bytes"
     return SourceQueue(item["name"], messages, detail, blocker, size, config)
 

@@ -2,6 +2,9 @@
 
 ActiveMQ leaves out what STOMP cannot express, without any sign: the body of a map, stream or object
 message, and the group. A drain therefore stops at an empty body, and selects no grouped message.
+
+`JmsConnection` in jms.py and `QueueReader` in model.py describe the methods implemented here. A
+message's *blocker* says why it cannot be moved, and is empty if it can.
 """
 
 from __future__ import annotations
@@ -61,22 +64,24 @@ class _StompConnection(JmsConnection[Frame]):
         return FrameParser(_COMMANDS)
 
     async def announced(self, topic: str) -> list[str]:
+        """Lists destinations. ActiveMQ replays its advisories to each subscriber but marks no end,
+        so the first advisory for a second subscriber ends the list."""
         headers = {"destination": f"/topic/{topic}", "transformation": "jms-advisory-xml"}
-        names: dict[str, bool] = {}
+        exists_by_name: dict[str, bool] = {}
         try:
             for subscription in ("first", "second"):
                 await self._call("SUBSCRIBE", {"id": subscription, **headers})
-            while frame := await self._next(ANSWER_S if names else ADVISORY_WAIT_S):
+            while frame := await self._next(ANSWER_S if exists_by_name else ADVISORY_WAIT_S):
                 if frame.headers.get("subscription") == "second":
                     break
                 advisory = _ADVISORY.search(frame.body.decode(errors="replace"))
                 if advisory is None:
                     raise SourceError("the source's advisories are unreadable")
                 is_added = advisory["operation"] == "0"
-                names[html.unescape(advisory["name"])] = is_added
+                exists_by_name[html.unescape(advisory["name"])] = is_added
         except SourceError as error:
             raise SourceError(f"{error}; name the queues in the option `queues`") from None
-        return [name for name, exists in names.items() if exists]
+        return [name for name, exists in exists_by_name.items() if exists]
 
     async def browse(self, queue: str, count: int) -> list[str]:
         if count > 1:  # `is_empty` asks for one message, and groups do not matter to it.
@@ -98,6 +103,7 @@ class _StompConnection(JmsConnection[Frame]):
         except UnstorableMessage as error:  # The messages before it are still moved.
             return TakenMessage(None, blocker=str(error))
         if frame is None and wait_s and self._avoids_loss:
+            # The queue may only seem idle, because the selector hides grouped messages.
             async with self.opened(self.broker) as other:
                 await other._refuse_groups(self._queue)
         return None if frame is None else self._taken(frame, self._queue)
@@ -115,7 +121,7 @@ class _StompConnection(JmsConnection[Frame]):
     async def _browse(self, queue: str, count: int, headers: dict[str, str]) -> list[str]:
         """Returns the blockers of up to `count` messages. If it finds that many, more may still
         arrive, so the connection cannot be used again."""
-        name = f"browser{len(headers)}"
+        name = f"browser{len(headers)}"  # The browsers with and without a selector get two ids.
         blockers = list[str]()
         headers = {"id": name, "destination": f"/queue/{queue}", "browser": "true", **headers}
         self.send(encode_frame("SUBSCRIBE", headers, b"", Version.V1_2))
@@ -128,6 +134,7 @@ class _StompConnection(JmsConnection[Frame]):
         return blockers
 
     def _taken(self, frame: Frame, queue: str) -> TakenMessage:
+        """Converts a MESSAGE frame. Its `receipt` is the id with which it is acknowledged."""
         headers = frame.headers
         names = DestinationNames("")
         receipt = headers.pop("ack", "")
@@ -151,6 +158,7 @@ class _StompConnection(JmsConnection[Frame]):
         return taken_message(receipt, message)
 
     async def _call(self, command: str, headers: dict[str, str]) -> None:
+        """Sends a frame and awaits its receipt. Messages that precede a SUBSCRIBE's are kept."""
         self.send(encode_frame(command, {**headers, "receipt": command}, b"", Version.V1_2))
         while (frame := await self.answer()).command != "RECEIPT":
             if command == "SUBSCRIBE":
@@ -175,7 +183,7 @@ class _StompConnection(JmsConnection[Frame]):
             self._parser.body_end = b"\0\n"
         self._avoids_loss = cluster_id is None and not allows_loss
         self._parser.version = Version.V1_2
-        self._parser.is_trusted = True
+        self._parser.is_trusted = True  # lifts the size limits that apply before a login
 
     async def _log_out(self) -> None:
         await self._call("DISCONNECT", {})
@@ -187,7 +195,8 @@ class _StompConnection(JmsConnection[Frame]):
         try:
             frame = self._parser.next_frame()
         except FatalError as error:
-            if self._parser.is_trusted and "limit" in str(error):
+            is_too_large = self._parser.is_trusted and "limit" in str(error)
+            if is_too_large:
                 raise UnstorableMessage(str(error)) from None
             raise SourceError(f"the source does not speak STOMP here: {error}") from None
         if frame is not None and frame.command == "ERROR":

@@ -34,7 +34,11 @@ F = TypeVar("F")
 class SourceConnection(ABC, Generic[F]):
     """Speaks a protocol whose frames have the type F. Its methods raise SourceError.
 
-    It reads only when it is asked to, so that large messages wait at the source.
+    `opened` connects, logs in and starts the heartbeats, and logs out at its exit. A subclass
+    supplies the login, the logout and the parser.
+
+    It reads only when it is asked to, so that large messages wait at the source. `read_ahead` may
+    parse frames early, which `receive` then returns first.
     """
 
     HEARTBEAT: ClassVar[bytes]
@@ -46,7 +50,7 @@ class SourceConnection(ABC, Generic[F]):
         self._reader = reader
         self._writer = writer
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None  # the next heartbeat; None before the login
         self._buffer = bytearray()  # received and not yet parsed
         self._silent_s = 0.0  # the time spent waiting since the last data
         self._ahead: deque[F | UnstorableMessage] = deque()  # parsed by `read_ahead`
@@ -106,13 +110,14 @@ class SourceConnection(ABC, Generic[F]):
                 frame = await self._read_frame(0)
             except UnstorableMessage as error:  # The messages before it are still moved.
                 self._ahead.append(error)
-                self._ahead_bytes = _AHEAD_BYTES_MAX
+                self._ahead_bytes = _AHEAD_BYTES_MAX  # Later calls must not read past it.
                 return
             if frame is None:
                 return
             self._ahead.append(frame)
 
     async def receive(self, wait_s: float) -> F | None:
+        """Returns the next frame, or None if none is complete within `wait_s`."""
         if not self._ahead:
             return await self._read_frame(wait_s)
         frame = self._ahead.popleft()
@@ -143,6 +148,7 @@ class SourceConnection(ABC, Generic[F]):
         return frame
 
     async def answer(self) -> F:
+        """Returns the next frame, when the source owes one."""
         if (frame := await self.receive(ANSWER_S)) is None:
             raise SourceError("the source does not answer; check its port and whether it uses TLS")
         return frame
@@ -154,7 +160,7 @@ class SourceConnection(ABC, Generic[F]):
 
     async def _close(self) -> None:
         try:
-            if self._timer is not None:
+            if self._timer is not None:  # The login has succeeded.
                 self._timer.cancel()
                 with suppress(SourceError, UnstorableMessage):
                     await wait_at_most(_LOGOUT_TIMEOUT_S, self._log_out())

@@ -1,7 +1,7 @@
 """Turns the fetched batches of a partition into stored ones with the same offsets.
 
-Small batches are merged, because each stored batch costs a replicated command. Markers, aborted
-records and compacted records become gaps within them.
+Small batches are merged, because each stored batch costs a replicated command. Transaction markers,
+aborted records and compacted records become gaps: offsets of a stored batch that have no record.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from node.protocols.kafka.batches.record_details import with_batch_codec
 from node.v1.wire_pb2 import OpaqueRecordList
 
 DECOMPRESSED_BYTES_MAX = 64 << 20  # of one batch of the source
-_MERGED_BYTES = 128 << 10
+_MERGED_BYTES = 128 << 10  # Merging stops at this size of records.
 _MERGED_MS = 1_000  # All records of a stored batch have one append time.
 _SPAN_MAX = 16_384  # offsets in a stored batch with records
 _GAP_MAX = 1 << 22  # offsets in a stored batch without records
@@ -38,25 +38,29 @@ _RECORD_COST = 32
 class BatchConverter:
     """Converts one response. `batches` has the result so far, each with its leader epoch.
 
-    Records collect in an unfinished batch until `flush` completes it. Small uncompressed batches of
-    the source are first only listed, because decoding many at once is cheaper. Every generator
-    yields the cost of its steps in bytes.
+    The caller runs `steps` and then `flush`. A record passes through up to three stages:
+    1. `_small` holds small uncompressed batches undecoded, as decoding many at once is cheaper;
+    2. `_records` holds the decoded records of the unfinished batch, which begins at `_base`;
+    3. `flush` moves that batch to `batches`.
+
+    Every generator yields the cost of its steps in bytes, so that the caller can pace the work.
     """
 
     def __init__(self, position: int) -> None:
         self.batches: list[tuple[int, CopiedBatch]] = []
-        self._base = position  # of the batch that is being built
-        self._end = position  # All offsets below it have been read.
-        # The unfinished batch.
-        self._offsets: list[int] = []
+        self._base = position  # `batches` ends here.
+        self._end = position  # All offsets below it are decoded or skipped; at least `_base`.
+        # The unfinished batch. Its records share a codec, a leader epoch and a type of timestamp.
+        self._offsets: list[int] = []  # one for each of `_records`
         self._records: list[bytes] = []
         self._size = 0
         self._codec = 0
-        self._first_ms = 0
-        self._last_ms = 0
+        self._first_ms = 0  # the time of its first source batch
+        self._last_ms = 0  # the highest such time, which becomes its append time
         self._epoch = -1
         self._has_append_times = False
-        self._small: list[bytes] = []  # batches that are listed but not decoded yet
+        # The undecoded batches, which follow `_end`.
+        self._small: list[bytes] = []
         self._listed_end = 0  # `_end` once `_small` has been decoded
         self._small_first_ms = 0
         self._small_last_ms = 0
@@ -64,6 +68,7 @@ class BatchConverter:
     def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[int]:
         """Converts `data` except for the `aborted` transactions. Raises KafkaRefused at a bad
         batch, but keeps the earlier records."""
+        # A stack of the aborted transactions that have not begun yet, with the earliest on top.
         upcoming = sorted(((txn.first_offset, txn.producer_id) for txn in aborted), reverse=True)
         aborting: set[int] = set()  # producers whose current transaction is aborted
         for number, (base_offset, epoch, header, batch) in enumerate(fetched_batches(data), 1):
@@ -71,8 +76,9 @@ class BatchConverter:
             while upcoming and upcoming[-1][0] < end:
                 _, producer_id = upcoming.pop()
                 aborting.add(producer_id)
+            is_marker = header.attributes & CONTROL  # It ends its producer's transaction.
             has_append_times = bool(header.attributes & LOG_APPEND_TIME)
-            if header.attributes & CONTROL:
+            if is_marker:  # It is not stored, so its type of timestamp must not end a batch.
                 has_append_times = self._has_append_times
             if epoch != self._epoch or has_append_times != self._has_append_times:
                 yield from self._decode_small()
@@ -80,23 +86,23 @@ class BatchConverter:
                 self._epoch = epoch
                 self._has_append_times = has_append_times
             is_aborted = header.attributes & TRANSACTIONAL and header.producer_id in aborting
-            if header.attributes & CONTROL:
+            if is_marker:
                 aborting.discard(header.producer_id)
             elif header.record_count > 0 and not is_aborted:
                 time_ms = header.max_timestamp_ms
-                is_small = len(batch) < _SMALL_BYTES and not header.attributes & CODEC_MASK
-                if not is_small or abs(time_ms - self._small_first_ms) > _MERGED_MS // 2:
-                    yield from self._decode_small()
-                if not is_small:
-                    steps = FetchedBatchDecoder(batch, header).record_steps(DECOMPRESSED_BYTES_MAX)
-                    yield from self._add_all(
-                        steps, base_offset, header.attributes & CODEC_MASK, time_ms
-                    )
-                else:
+                codec = header.attributes & CODEC_MASK
+                if len(batch) < _SMALL_BYTES and not codec:
+                    # The batches that are decoded together get one time.
+                    if abs(time_ms - self._small_first_ms) > _MERGED_MS // 2:
+                        yield from self._decode_small()
                     if not self._small:
                         self._small_first_ms = self._small_last_ms = time_ms
                     self._small.append(batch)
                     self._small_last_ms = max(self._small_last_ms, time_ms)
+                else:
+                    yield from self._decode_small()  # Their records come first.
+                    steps = FetchedBatchDecoder(batch, header).record_steps(DECOMPRESSED_BYTES_MAX)
+                    yield from self._add_all(steps, base_offset, codec, time_ms)
             self._listed_end = end
             if number % _BATCHES_PER_STEP == 0:
                 yield from self._decode_small()
@@ -108,24 +114,24 @@ class BatchConverter:
         if self._small:
             small, self._small = self._small, []
             steps = FetchedBatchDecoder().small_batch_steps(small)
-            yield from self._add_all(steps, 0, 0, self._small_last_ms)
+            yield from self._add_all(steps, base_offset=0, codec=0, time_ms=self._small_last_ms)
         self._end = max(self._end, self._listed_end)
 
     def flush(self) -> Iterator[int]:
         """Completes the batches for all that has been read."""
         if self._records:
-            if self._codec:
+            if self._codec:  # The first record carries the codec in which consumers get the batch.
                 self._records[0] = with_batch_codec(self._records[0], self._codec)
-            listed = OpaqueRecordList(records=self._records).SerializeToString()
-            batch = yield from stored_batch([listed], len(self._records), self._codec)
+            serialized = OpaqueRecordList(records=self._records).SerializeToString()
+            batch = yield from stored_batch([serialized], len(self._records), self._codec)
             end = min(self._end, self._base + _SPAN_MAX)
             times = self._last_ms, self._has_append_times
             self._emit(CopiedBatch(self._base, end, self._offsets, batch, *times))
             self._offsets = []
             self._records = []
             self._size = 0
-            yield len(listed)
-        while self._base < self._end:
+            yield len(serialized)
+        while self._base < self._end:  # The remaining offsets become batches without records.
             self._emit(CopiedBatch(self._base, min(self._end, self._base + _GAP_MAX)))
             yield _BATCH_COST
 

@@ -36,6 +36,8 @@ _READ_BYTES = 1 << 20
 _QUICK_BYTES = 32 << 10  # A longer response is decoded in a thread, unless it is mostly records.
 _HEAD = struct.Struct(">ii")  # a response's size and correlation id
 _NO_VERSIONS = (0, -1)  # an empty range
+_ANY_VERSION = 1_000  # above every real one
+_RENEWAL_FRACTION = 0.8  # of a login's lifetime, after which the connection is opened again
 # For each request: its response, and the versions that the driver can use. Kafka 2.6 has all but
 # the last two.
 _APIS = {
@@ -64,9 +66,8 @@ class Login:
 
     def __init__(self, run: MirrorRun) -> None:
         config = run.config
-        self.bootstrap = [
-            _address(one) for one in config.source.partition("://")[2].rstrip("/").split(",")
-        ]
+        _, _, addresses = config.source.partition("://")
+        self.bootstrap = [_address(address) for address in addresses.rstrip("/").split(",")]
         self.tls = run.ssl_context()
         self.user = config.user
         self.password = run.secrets.password
@@ -109,7 +110,7 @@ class BrokerConnection:
         _, broker_max = self._versions.get(kind.API_KEY, _NO_VERSIONS)
         return broker_max >= version
 
-    async def ask(self, request: Any, version_max: int = 1_000) -> Any:
+    async def ask(self, request: Any, version_max: int = _ANY_VERSION) -> Any:
         """Returns the response. Raises SourceError."""
         async with self._lock:
             try:
@@ -122,8 +123,8 @@ class BrokerConnection:
         if isinstance(error, TimeoutError):
             return "it did not answer in time"
         if isinstance(error, EOFError | ConnectionResetError):
-            is_complete = self._login.tls and self._login.mechanism
-            return "it closed the connection" + ("" if is_complete else _CLOSED_HINT)
+            has_tls_and_login = self._login.tls and self._login.mechanism
+            return "it closed the connection" + ("" if has_tls_and_login else _CLOSED_HINT)
         return str(error)
 
     async def _ask(self, request: Any, version_max: int) -> Any:
@@ -139,6 +140,7 @@ class BrokerConnection:
             raise
 
     async def _connect(self) -> None:
+        # Every broker serves version 0 of the request that lists its versions.
         self._versions[metadata.ApiVersionsRequest.API_KEY] = (0, 0)
         self._renew_at = math.inf
         self._streams = await asyncio.open_connection(
@@ -157,6 +159,7 @@ class BrokerConnection:
         if login.mechanism == "PLAIN":
             await self._authenticate(f"\0{login.user}\0{login.password}".encode())
         elif login.mechanism == "OAUTHBEARER":
+            # The format is that of RFC 7628, in which only a refusal has a non-empty answer.
             if await self._authenticate(f"n,,\1auth=Bearer {login.token}\1\1".encode()):
                 raise SourceError("it refused the token")
         else:
@@ -174,13 +177,15 @@ class BrokerConnection:
         if response.error_code:
             raise SourceError(f"it refused the login with {self._login.mechanism}")
         if lifetime_ms := response.session_lifetime_ms:
-            self._renew_at = asyncio.get_running_loop().time() + 0.8 * lifetime_ms / 1000
+            renewal_s = _RENEWAL_FRACTION * lifetime_ms / 1000
+            self._renew_at = asyncio.get_running_loop().time() + renewal_s
         return bytes(response.auth_bytes)
 
-    async def _exchange(self, request: Any, version_max: int = 1_000) -> Any:
+    async def _exchange(self, request: Any, version_max: int = _ANY_VERSION) -> Any:
+        """Sends a request in the highest version that both sides know, and reads its response."""
         assert self._streams is not None
         reader, writer = self._streams
-        kind, own_min, own_max = _APIS[type(request)]
+        response_class, own_min, own_max = _APIS[type(request)]
         broker_min, broker_max = self._versions.get(request.API_KEY, _NO_VERSIONS)
         version = max(own_min, min(own_max, broker_max, version_max))
         request.API_VERSION = version
@@ -192,12 +197,12 @@ class BrokerConnection:
         size, correlation_id = _HEAD.unpack(await reader.readexactly(_HEAD.size))
         if correlation_id != self._correlation_id or not 4 < size <= _FRAME_BYTES_MAX:
             raise SourceError("its answer is not Kafka's protocol; does it require TLS?")
-        body = memoryview(await reader.readexactly(size - 4))
+        body = memoryview(await reader.readexactly(size - 4))  # The size counts the correlation id.
         # No response header has tagged fields, so their count is one byte.
-        header_bytes = 1 if kind.flexible_version_q(version) else 0
-        decode = partial(kind.decode, body[header_bytes:], version=version)
+        header_bytes = 1 if response_class.flexible_version_q(version) else 0
+        decode = partial(response_class.decode, body[header_bytes:], version=version)
         try:
-            is_quick = size < _QUICK_BYTES or kind is consumer.FetchResponse
+            is_quick = size < _QUICK_BYTES or response_class is consumer.FetchResponse
             return decode() if is_quick else await asyncio.to_thread(decode)
         except (struct.error, IndexError, ValueError) as error:
             raise SourceError(f"its answer to {request.name} cannot be decoded") from error

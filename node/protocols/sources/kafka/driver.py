@@ -1,7 +1,8 @@
 """Drives the mirrors whose source is `kafka://HOST:PORT`.
 
-This module checks the settings, answers dry runs and finishes a planned promotion, which is what
-`MirrorRun.is_draining` indicates. `KafkaCopier` does the copying.
+This module checks the settings, answers dry runs and finishes a planned promotion. `KafkaCopier`
+does the copying. A promotion ends the mirroring and makes the copies writable; a planned one first
+waits for the last records, and `MirrorRun.is_draining` is true meanwhile.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from node.protocols.kafka.log_offsets import EARLIEST, LATEST
 from node.protocols.sources.kafka.connection import Brokers
 from node.protocols.sources.kafka.copier import KafkaCopier, Notes
 from node.protocols.sources.kafka.group_survey import GroupSurvey, SurveyedGroups
+from node.protocols.sources.kafka.groups import SourceGroup
+from node.protocols.sources.kafka.partition import PartitionCopy
 from node.protocols.sources.kafka.topics import SourceTopics, list_offsets
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPlanItem
 
 _OPTIONS = ("quiet_ms", "sasl_mechanism")
-_QUIET_MS = 5_000
+_QUIET_MS = 5_000  # by default, how long the source must stay unchanged before a promotion
 _POLL_S = 0.25
-_NAMED_MAX = 5
+_NAMED_MAX = 5  # topics or groups in one message
 
 
 class KafkaSource:
@@ -41,7 +44,7 @@ class KafkaSource:
         if unknown := sorted(config.options.keys() - set(_OPTIONS)):
             text = f"has no {unknown[0][:100]} for a Kafka source, only {' and '.join(_OPTIONS)}"
             raise bad_request("config.options", text)
-        _quiet_s(config)
+        _quiet_s(config)  # validates the option
         with closing(Brokers(run)) as brokers:
             await SourceTopics(run, brokers).read()
         return ""
@@ -54,7 +57,8 @@ class KafkaSource:
             items = [item async for item in _topic_items(run, brokers, topics)]
             survey = GroupSurvey(run, brokers, GroupSink(run, LogSink(run)), topics.prefix)
             items += _group_items(await survey.read(topics.by_name))
-        for item in sorted(items, key=lambda one: not one.obstacle):  # A long plan is cut off.
+        # Items with an obstacle come first, because a long plan is cut off.
+        for item in sorted(items, key=lambda item: not item.obstacle):
             yield item
 
     async def copy(self, run: MirrorRun) -> None:
@@ -138,11 +142,11 @@ class _FinalCopy:
         self._run = run
         self._brokers = brokers
         self._copier = copier
-        # The source's end offsets and group offsets in the previous round.
+        # The source's end offsets and group offsets in the previous round; None before the first.
         self._ends: dict[tuple[str, int], int] | None = None
         self._offsets: dict[str, object] | None = None
-        self._changed_at = 0.0
-        self._change = ""  # what the source did last
+        self._changed_at = 0.0  # when they last differed; the first round counts as a change
+        self._change = ""  # describes the last change to the operator
 
     async def finish(self, quiet_s: float) -> None:
         """Returns after a round that began when the source had been unchanged for `quiet_s`."""
@@ -160,6 +164,7 @@ class _FinalCopy:
                     return
                 if self._change and not is_quiet:
                     blockers.insert(0, self._change)
+                # `show` takes problems and then notices, by subject. "" is the whole mirror.
                 if blockers:
                     notes.show({"": f"the promotion waits, because {'; '.join(blockers)}"})
                 elif is_copied:
@@ -173,8 +178,15 @@ class _FinalCopy:
 
         Records are checked first, because a group's copied offset never passes the stored records.
         """
+        await self._copier.copy_topics()
+        behind = await self._check_partitions()
+        groups = await self._copier.copy_groups()
+        self._note_group_offsets(groups)
+        return self._blockers(behind, groups), not behind
+
+    async def _check_partitions(self) -> list[PartitionCopy]:
+        """Notes whether the source's end offsets have moved. Returns the copies that lag."""
         copier = self._copier
-        await copier.copy_topics()
         partitions = {key: (copy.topic, copy.index) for key, copy in copier.copies.items()}
         latest = await list_offsets(self._brokers, partitions.values(), LATEST)
         ends = {key: latest[partition] for key, partition in partitions.items()}
@@ -186,16 +198,24 @@ class _FinalCopy:
         ]
         if ends != self._ends:
             before = ends if self._ends is None else self._ends
-            written = (partitions[key][0].name for key in ends if ends[key] != before.get(key, 0))
+            grown = (partitions[key] for key in ends if ends[key] != before.get(key, 0))
+            written = (topic.name for topic, _ in grown)
             self._record_change("producers still write to {}; stop them", written)
         self._ends = ends
-        groups = await copier.copy_groups()
+        return behind
+
+    def _note_group_offsets(self, groups: list[SourceGroup]) -> None:
         offsets: dict[str, object] = {group.name: group.offsets for group in groups}
         if offsets != self._offsets:
             former = offsets if self._offsets is None else self._offsets
             moved = (name for name in offsets if offsets[name] != former.get(name))
             self._record_change("the groups {} still commit offsets; stop their consumers", moved)
         self._offsets = offsets
+
+    def _blockers(self, behind: list[PartitionCopy], groups: list[SourceGroup]) -> list[str]:
+        """Returns the reasons, other than recent changes, for which the promotion must wait."""
+        copier = self._copier
+        # An offset is None while a transaction is changing it.
         uncommitted = (
             source_group.name
             for source_group in groups
@@ -217,7 +237,7 @@ class _FinalCopy:
             "some group offsets are not copied" if copier.group_notes.problems else "",
             copier.sink.first_refusal(),
         ]
-        return list(filter(None, blockers)), not behind
+        return list(filter(None, blockers))
 
     def _record_change(self, text: str, names: Iterable[str]) -> None:
         self._changed_at = asyncio.get_running_loop().time()

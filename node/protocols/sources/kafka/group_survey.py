@@ -1,4 +1,13 @@
-"""Reads the configs of a Kafka source's groups, and decides what a mirror can copy of each."""
+"""Reads the configs of a Kafka source's groups, and decides what a mirror can copy of each.
+
+`GroupSurvey` combines the offsets from groups.py with the configs that `SourceConfigs` caches. A
+group has a *name* at the source and a *key*, its escaped name, in this cluster.
+
+Three kinds of text tell the operator what is not copied; an empty one means that all is well:
+- a *problem* says why groups or their offsets are missing from the copy;
+- a *blocker* is this cluster's reason to refuse a group or its configs;
+- an *omission* names a detail, such as one config, without which the rest is still copied.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +37,8 @@ from node.v1.group_configs_pb2 import GroupConfigs
 
 _GROUPS_PER_TURN = 50
 _RESET_CONFIG = "share.auto.offset.reset"
-CONFIGS_S = 30.0
-_GROUP_RESOURCE = 32
+CONFIGS_S = 30.0  # how long configs are cached
+_GROUP_RESOURCE = 32  # Kafka's resource type in DescribeConfigs
 _GROUPS_PER_REQUEST = 20
 # These are also copied if the source has changed the default for all of its share groups.
 _INHERITED = (
@@ -37,6 +46,8 @@ _INHERITED = (
     "share.delivery.count.limit",
     "share.partition.max.record.locks",
 )
+
+_IsSharedByName = Mapping[str, bool]  # True for a share group, False for a consumer group
 
 
 class ReadConfigs(NamedTuple):
@@ -48,42 +59,53 @@ class ReadConfigs(NamedTuple):
 
 
 class SourceConfigs:
-    """Holds the latest view of the groups' configs, by name. `prefix` precedes the names of topics
-    here. With `takes_all`, it includes the groups that have no offsets or do not exist."""
+    """Caches the groups' configs, by name.
+
+    `prefix` turns the name of a dead-letter topic into that of its copy. With `takes_all`, the
+    cache includes the groups that have configs but no offsets, or do not exist yet.
+    """
 
     def __init__(self, brokers: Brokers, prefix: str, *, takes_all: bool) -> None:
         self.by_name: dict[str, ReadConfigs] = {}
         self._brokers = brokers
         self._prefix = prefix
         self._takes_all = takes_all
-        self._groups: Mapping[str, bool] = {}
-        self._read_at = -math.inf
+        self._cached_groups: _IsSharedByName = {}  # those that `by_name` was last filled for
+        self._refreshed_at = -math.inf  # when all of `by_name` was last replaced
 
-    async def read(self, groups: Mapping[str, bool], max_age_s: float) -> None:
-        """Reads the configs that are missing or older than `max_age_s`. `groups` maps each copied
-        group to whether it is a share group. Raises SourceError."""
+    async def read(self, groups: _IsSharedByName, max_age_s: float) -> None:
+        """Reads the configs that are missing or older than `max_age_s`. Raises SourceError."""
         now = asyncio.get_running_loop().time()
-        is_old = self._read_at + max_age_s <= now
+        is_expired = self._refreshed_at + max_age_s <= now
         # Group configs came with this version, in Kafka 4.0.
-        has_configs = self._brokers.serves(ConsumerGroupHeartbeatRequest, 1)
-        if not has_configs or (not is_old and groups.items() <= self._groups.items()):
+        if not self._brokers.serves(ConsumerGroupHeartbeatRequest, 1):
             return
-        listed = await self._groups_with_configs()
-        names = {n for n, is_shared in groups.items() if is_shared or listed is None or n in listed}
-        if listed and self._takes_all:
-            names |= listed
-        by_name = {} if is_old else dict(self.by_name)
+        are_all_cached = groups.items() <= self._cached_groups.items()
+        if are_all_cached and not is_expired:
+            return
+        names = await self._names_to_describe(groups)
+        by_name = {} if is_expired else dict(self.by_name)
         for batch in slices(sorted(names.difference(by_name)), _GROUPS_PER_REQUEST):
             for result in await self._brokers.describe_configs(_GROUP_RESOURCE, batch):
                 name = result.resource_name
-                by_name[name] = (
-                    ReadConfigs(GroupConfigs(), [], code_name(result.error_code))
-                    if result.error_code
-                    else self._translated(name, result.configs, groups.get(name, False))
-                )
+                if result.error_code:
+                    by_name[name] = ReadConfigs(GroupConfigs(), [], code_name(result.error_code))
+                else:
+                    is_shared = groups.get(name, False)
+                    by_name[name] = self._translated(name, result.configs, is_shared)
         self.by_name = by_name
-        self._groups = groups
-        self._read_at = now if is_old else self._read_at
+        self._cached_groups = groups
+        if is_expired:
+            self._refreshed_at = now
+
+    async def _names_to_describe(self, groups: _IsSharedByName) -> set[str]:
+        """Leaves out the consumer groups that are known to have no configs. A share group is always
+        described, because it may inherit changed defaults."""
+        configured = await self._groups_with_configs()
+        if configured is None:
+            return set(groups)
+        names = {name for name, is_shared in groups.items() if is_shared or name in configured}
+        return names | configured if self._takes_all else names
 
     async def _groups_with_configs(self) -> set[str] | None:
         """Returns the groups that have configs, unless the source cannot or will not say."""
@@ -94,7 +116,7 @@ class SourceConfigs:
         return None if response.error_code else {r.resource_name for r in response.config_resources}
 
     def _translated(self, group: str, described: Iterable[Any], is_shared: bool) -> ReadConfigs:
-        given = {}
+        accepted = {}
         omissions = []
         for config in described:
             name = config.name
@@ -105,18 +127,21 @@ class SourceConfigs:
             if name == DEAD_LETTER_CONFIG and value:
                 value = self._prefix + value
             try:
-                given[name] = checked_config(name, value)
+                accepted[name] = checked_config(name, value)
             except KafkaRefused as refused:
                 omissions.append(f"the config {name}={value[:100]} is not copied: {refused}")
         configs = GroupConfigs()
         try:
-            edit_configs(group, given, configs)
-        except KafkaRefused as refused:  # Only these configs can contradict others.
+            edit_configs(group, accepted, configs)
+        except KafkaRefused as refused:
+            # Each config was valid alone, and only these two can contradict each other.
             timing = (".session.timeout.ms", ".heartbeat.interval.ms")
-            given = {name: value for name, value in given.items() if not name.endswith(timing)}
+            accepted = {
+                name: value for name, value in accepted.items() if not name.endswith(timing)
+            }
             omissions.append(f"the configs of sessions and heartbeats are not copied: {refused}")
             configs = GroupConfigs()
-            edit_configs(group, given, configs)
+            edit_configs(group, accepted, configs)
         return ReadConfigs(configs, omissions)
 
 
@@ -126,8 +151,8 @@ class SurveyedGroups:
 
     groups: list[SourceGroup]
     problem: str  # why groups may be missing
-    configs: dict[str, GroupConfigs] = field(default_factory=dict)  # to copy, by escaped name
-    unread: set[str] = field(default_factory=set)  # escaped names whose configs are unknown
+    configs: dict[str, GroupConfigs] = field(default_factory=dict)  # to copy, by key
+    unread: set[str] = field(default_factory=set)  # the keys of groups whose configs are unknown
     # What is not copied and why, by the name of the group.
     omissions: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
 
@@ -142,32 +167,39 @@ class GroupSurvey:
 
     async def read(self, topics: Collection[str], configs_s: float = CONFIGS_S) -> SurveyedGroups:
         """Reads the groups, and their configs if older than `configs_s`. Raises SourceError."""
-        copied = {key: is_shared for (_, key), is_shared in sorted(self._sink.groups().items())}
-        known = {name: is_shared for key, is_shared in copied.items() if (name := unescape(key))}
-        survey = SurveyedGroups(*await read_groups(self._brokers, topics, known))
-        used = [group for group in survey.groups if group.offsets and group.key]
+        copied_earlier = self._copied_earlier()
+        groups, problem = await read_groups(self._brokers, topics, copied_earlier)
+        survey = SurveyedGroups(groups, problem)
+        to_copy = [group for group in groups if group.offsets and group.key]
+        copied_now = {group.name: group.is_share_group for group in to_copy}
         # A group that cannot be read at the moment keeps its configs.
-        wanted = known | {group.name: group.is_share_group for group in used}
-        await self._configs.read(wanted, configs_s)
+        await self._configs.read(copied_earlier | copied_now, configs_s)
         configs = self._configs.by_name
         async for name in PacedItems(sorted(configs), _GROUPS_PER_TURN):
             self._add_configs(survey, name, configs[name])
-        if unread := sorted(name for name in configs if configs[name].error):
-            others = f", like those of {len(unread) - 1} other groups" if unread[1:] else ""
-            text = f"its configs cannot be read{others}: {configs[unread[0]].error}"
-            survey.omissions[unread[0]].append(text)
-        async for group in PacedItems(used, _GROUPS_PER_TURN):
-            is_shared = group.is_share_group
-            group_configs = configs.get(group.name)
-            group.problem = group.problem or self._sink.blocker(group.key, is_shared=is_shared)
-            if is_shared and group_configs is not None and _begins_at_end(group_configs):
-                group.begin_at_end()
-        for group in survey.groups:
+        _report_unreadable_configs(survey, configs)
+        async for group in PacedItems(to_copy, _GROUPS_PER_TURN):
+            self._prepare_offsets(group, configs.get(group.name))
+        for group in groups:
             if group.omission:
                 survey.omissions[group.name].append(group.omission)
         return survey
 
+    def _copied_earlier(self) -> dict[str, bool]:
+        """Maps the name of each group that already has a copy to whether it is a share group."""
+        subscriptions = sorted(self._sink.groups().items())
+        by_key = {key: is_shared for (_topic, key), is_shared in subscriptions}
+        return {name: is_shared for key, is_shared in by_key.items() if (name := unescape(key))}
+
+    def _prepare_offsets(self, group: SourceGroup, configs: ReadConfigs | None) -> None:
+        """Checks that this cluster accepts the group, and applies a share group's reset policy."""
+        is_shared = group.is_share_group
+        group.problem = group.problem or self._sink.blocker(group.key, is_shared=is_shared)
+        if is_shared and configs is not None and _begins_at_end(configs):
+            group.begin_at_end()
+
     def _add_configs(self, survey: SurveyedGroups, name: str, read: ReadConfigs) -> None:
+        """Records one group's configs in the survey as refused, unknown or to be copied."""
         omissions = list(read.omissions)
         try:
             key = escape(name)
@@ -183,6 +215,16 @@ class GroupSurvey:
             survey.configs[key] = read.configs
         if omissions:
             survey.omissions[name] += omissions
+
+
+def _report_unreadable_configs(survey: SurveyedGroups, configs: Mapping[str, ReadConfigs]) -> None:
+    """Adds a single omission, under the first such group, so that thousands do not repeat it."""
+    names = sorted(name for name in configs if configs[name].error)
+    if names:
+        first, *others = names
+        likewise = f", like those of {len(others)} other groups" if others else ""
+        text = f"its configs cannot be read{likewise}: {configs[first].error}"
+        survey.omissions[first].append(text)
 
 
 def _begins_at_end(read: ReadConfigs) -> bool:

@@ -1,4 +1,11 @@
-"""Reads the groups of a Kafka source, and their offsets in the selected topics."""
+"""Reads the groups of a Kafka source, and their offsets in the selected topics.
+
+A consumer group has committed offsets. A share group has start offsets, below which all records
+are settled; a negative one means that the partition has none yet.
+
+Each broker lists the groups that it coordinates, and the `_read_*` functions fill in a
+`SourceGroup` for each. An error that concerns one group is recorded in it instead of being raised.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +36,16 @@ class SourceGroup:
     """A consumer group or share group of the source."""
 
     name: str
-    key: str = ""  # the name of its subscriptions in this cluster
+    key: str = ""  # the name of its subscriptions in this cluster; empty if `name` is invalid here
     has_members: bool = False
     is_share_group: bool = False
     # By topic and partition. An offset is None while a transaction is changing it.
     offsets: dict[str, dict[int, CopiedOffset | None]] = field(default_factory=dict)
     # The partitions in which a share group has nothing left to consume.
     finished: set[tuple[str, int]] = field(default_factory=set)
-    problem: str = ""  # why its offsets are unknown
-    omission: str = ""  # what else is not copied
+    # Both are texts for the operator, and are normally empty.
+    problem: str = ""  # why its offsets cannot be copied
+    omission: str = ""  # what a copy of the group lacks
 
     def offset_in(self, topic: str, index: int, end: int) -> CopiedOffset | None:
         """Returns the offset to copy for a partition.
@@ -53,18 +61,18 @@ class SourceGroup:
     def begin_at_end(self) -> None:
         """Applies `share.auto.offset.reset=latest` to the partitions without a start offset."""
         for topic, offsets in self.offsets.items():
-            self.finished.update(
-                (topic, n) for n, start in offsets.items() if start and start.offset < 0
-            )
+            for index, start in offsets.items():
+                if start and start.offset < 0:
+                    self.finished.add((topic, index))
 
 
 async def read_groups(
-    brokers: Brokers, topics: Collection[str], known: Mapping[str, bool]
+    brokers: Brokers, topics: Collection[str], copied_earlier: Mapping[str, bool]
 ) -> tuple[list[SourceGroup], str]:
     """Returns the groups, and why some may be missing.
 
-    `known` maps the groups copied earlier to whether they are share groups. No broker lists a group
-    whose coordinator is moving, so these are looked up by name if they are missing.
+    `copied_earlier` maps names to whether they are share groups. No broker lists a group whose
+    coordinator is moving, so these groups are looked up by name if they are missing.
     """
     groups: dict[str, SourceGroup] = {}
     problem = ""
@@ -81,7 +89,7 @@ async def read_groups(
                 groups[group.name] = group
         except SourceError as error:
             problem = f"the consumer groups cannot be read: {error}"
-    for name, is_shared in known.items():
+    for name, is_shared in copied_earlier.items():
         if name not in groups and not problem:
             group = SourceGroup(name, is_share_group=is_shared)
             groups[name] = await _look_up(brokers, group, topics)
@@ -89,13 +97,15 @@ async def read_groups(
 
 
 async def _look_up(brokers: Brokers, group: SourceGroup, topics: Collection[str]) -> SourceGroup:
+    """Reads a group that no broker has listed, through its coordinator."""
     coordinator = await brokers.ask_any(FindCoordinatorRequest(key=group.name, key_type=0))
     if coordinator.error_code:
         group.key = escape(group.name)
         group.problem = f"its coordinator cannot be found: {code_name(coordinator.error_code)}"
     else:
         await _read_offsets(brokers.at((coordinator.host, coordinator.port)), group, topics)
-        group.has_members = bool(group.offsets)  # Only a listing can rule that out.
+        # Only a listing shows that a group is idle, so one with offsets counts as active.
+        group.has_members = bool(group.offsets)
     return group
 
 

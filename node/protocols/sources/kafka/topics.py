@@ -30,10 +30,10 @@ from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name
 from node.protocols.sources.kafka.connection import Brokers, code_name
 
-_TOPIC_RESOURCE = 2
+_TOPIC_RESOURCE = 2  # Kafka's resource type in DescribeConfigs
 _TOPICS_PER_REQUEST = 10
 _CONFIGS_AGE_S_MAX = 30.0
-_TOPIC_US = 20
+_TOPIC_US = 20  # the estimated cost of one listed topic
 _OFFSETS_TOPIC = "__consumer_offsets"
 _MESSAGE_BYTES = "max.message.bytes"
 # These are also copied if the source has changed the default for all of its topics.
@@ -47,19 +47,16 @@ _Topic = ListOffsetsRequest.ListOffsetsTopic
 
 @dataclass(eq=False)
 class SourceTopic:
-    """Describes a selected topic. `leaders` has the node id and the epoch for each partition.
-
-    `blocker` says why it cannot be copied, and `omissions` what of its configs cannot be.
-    """
+    """A topic of the source that the mirror selects."""
 
     name: str
     uuid: UUID | None
-    leaders: list[tuple[int, int]] = field(default_factory=list)
-    local_name: str = ""
-    blocker: str = ""
-    configs: TopicConfigs | None = None
-    omissions: list[str] = field(default_factory=list)
-    described_at: float = 0.0
+    leaders: list[tuple[int, int]] = field(default_factory=list)  # (node id, epoch) by partition
+    local_name: str = ""  # the full name of its copy in this cluster
+    blocker: str = ""  # why it cannot be copied; empty if it can
+    configs: TopicConfigs | None = None  # None until `SourceTopics.describe` has read them
+    omissions: list[str] = field(default_factory=list)  # which configs are not copied, and why
+    described_at: float = 0.0  # when `configs` were read, by the event loop's clock
 
     @property
     def topic_id(self) -> str:
@@ -67,6 +64,7 @@ class SourceTopic:
         return self.uuid.hex if self.uuid else self.name
 
     def copied(self) -> CopiedTopic | None:
+        """Returns the definition of the topic's copy, or None while it cannot be created."""
         if self.blocker or self.configs is None:
             return None
         settings = self.configs.settings
@@ -78,11 +76,15 @@ Place = tuple[SourceTopic, int]  # a partition: its topic and its index
 
 
 class SourceTopics:
-    """Holds the latest view of the source's topics, by name. Its methods raise SourceError."""
+    """Holds the latest view of the source's topics, by name. Its methods raise SourceError.
+
+    `read` refreshes the topics and their leaders, and `describe` then adds their configs.
+    """
 
     def __init__(self, run: MirrorRun, brokers: Brokers) -> None:
         self.by_name: dict[str, SourceTopic] = {}
         self.cluster_id = ""
+        # False while a partition of `__consumer_offsets` has no leader to list its groups.
         self.has_all_coordinators = True
         self._run = run
         self._brokers = brokers
@@ -143,6 +145,8 @@ class SourceTopics:
         return response
 
     def _updated(self, listed: Any) -> SourceTopic:
+        """Applies a topic's row of a Metadata response. The SourceTopic stays the same object
+        unless the source has deleted the topic and created another with its name."""
         uuid = listed.topic_id if listed.topic_id and listed.topic_id.int else None
         topic = self.by_name.get(listed.name)
         if topic is None or (topic.uuid != uuid and not listed.error_code):
@@ -166,7 +170,7 @@ class SourceTopics:
 
 def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
     """Returns the configs that this cluster accepts, and a reason for each that it does not."""
-    given = {}
+    accepted = {}
     omissions = []
     for config in described:
         name = config.name
@@ -179,18 +183,19 @@ def _translated(described: Iterable[Any]) -> tuple[TopicConfigs, list[str]]:
         except KafkaRefused as refused:
             omissions.append(f"the config {name}={value[:100]} is not copied: {refused}")
         else:
-            given[name] = value
-    if int(given.get(_MESSAGE_BYTES, 0)) > BYTES_LIMIT:
+            accepted[name] = value
+    if int(accepted.get(_MESSAGE_BYTES, 0)) > BYTES_LIMIT:
         omissions.append(
-            f"{_MESSAGE_BYTES} is {given[_MESSAGE_BYTES]}, but a record of more than"
+            f"{_MESSAGE_BYTES} is {accepted[_MESSAGE_BYTES]}, but a record of more than"
             f" {BYTES_LIMIT} bytes would stop the copy of its partition"
         )
     try:
-        return new_configs(given, partitions=1), omissions
-    except KafkaRefused as refused:  # Only these configs can contradict others.
-        given = {name: value for name, value in given.items() if name not in TIERING_CONFIGS}
+        return new_configs(accepted, partitions=1), omissions
+    except KafkaRefused as refused:
+        # Each config was valid alone, and only those of tiered storage can contradict others.
+        accepted = {name: value for name, value in accepted.items() if name not in TIERING_CONFIGS}
         omissions.append(f"the configs of tiered storage are not copied: {refused}")
-        return new_configs(given, partitions=1), omissions
+        return new_configs(accepted, partitions=1), omissions
 
 
 async def list_offsets(brokers: Brokers, places: Iterable[Place], which: int) -> dict[Place, int]:
@@ -200,19 +205,25 @@ async def list_offsets(brokers: Brokers, places: Iterable[Place], which: int) ->
     for topic, index in places:
         node_id, _ = topic.leaders[index]
         by_leader[node_id].append((topic, index))
-    for node_id, led in by_leader.items():
-        for batch in slices(led, _PARTITIONS_PER_REQUEST):
-            asked = {(topic.name, index): (topic, index) for topic, index in batch}
-            partitions = defaultdict(list)
-            for name, index in asked:
-                partition = _Topic.ListOffsetsPartition(partition_index=index, timestamp=which)
-                partitions[name].append(partition)
-            topics = [_Topic(name=name, partitions=queries) for name, queries in partitions.items()]
-            request = ListOffsetsRequest(replica_id=-1, isolation_level=0, topics=topics)
-            for listed in (await brokers.node(node_id).ask(request)).topics:
+    for node_id, led_places in by_leader.items():
+        for batch in slices(led_places, _PARTITIONS_PER_REQUEST):
+            by_name = {(topic.name, index): (topic, index) for topic, index in batch}
+            request = _offsets_request(by_name, which)
+            response = await brokers.node(node_id).ask(request)
+            for listed in response.topics:
                 for partition in listed.partitions:
                     if partition.error_code:
                         why = code_name(partition.error_code)
                         raise SourceError(f"the offsets of {listed.name} cannot be read: {why}")
-                    offsets[asked[listed.name, partition.partition_index]] = partition.offset
+                    place = by_name[listed.name, partition.partition_index]
+                    offsets[place] = partition.offset
     return offsets
+
+
+def _offsets_request(partitions: Iterable[tuple[str, int]], timestamp: int) -> Any:
+    by_topic = defaultdict(list)
+    for name, index in partitions:
+        query = _Topic.ListOffsetsPartition(partition_index=index, timestamp=timestamp)
+        by_topic[name].append(query)
+    topics = [_Topic(name=name, partitions=queries) for name, queries in by_topic.items()]
+    return ListOffsetsRequest(replica_id=-1, isolation_level=0, topics=topics)

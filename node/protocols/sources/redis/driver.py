@@ -1,6 +1,7 @@
 """Drives the mirrors whose source is `redis://`, without ever writing to that server.
 
-This module checks the settings and answers dry runs. `SourceWatch` does the copying.
+This module checks the settings and answers dry runs. `SourceWatch` does the copying. A dry run
+returns a plan with an item for each key and group, whose `obstacle` says why it cannot be copied.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _LISTING_TIMEOUT_S = 2.0  # for scanning the keys
 _VIEWING_TIMEOUT_S = 4.0  # for describing the streams
 _READING_TIMEOUT_S = 2.0  # for checking the sizes of entries
 _FIELD_OVERHEAD_BYTES_MAX = 32  # what a record needs around a name or a value
-_OTHER_KEYS_MAX = 20
+_OTHER_KEYS_MAX = 20  # the keys that a plan names for each type other than stream
 _NO_STREAM = "only streams can be copied"
 
 
@@ -52,6 +53,7 @@ class RedisSource:
     async def check(self, run: MirrorRun) -> str:
         run.refuse_settings("a Redis source", "drain")
         async with self._connected(run) as mirror:
+            # These fail if the user lacks the right to a command that copying needs.
             await mirror.link.change_mark()
             await mirror.link.call("TIME")
             await mirror.link.call("SCAN", 0, "COUNT", 1, "TYPE", "stream")
@@ -94,41 +96,43 @@ async def plan_items(mirror: RedisMirror) -> AsyncGenerator[MirrorPlanItem, None
     of their type come first."""
     link = mirror.link
     selection = mirror.run.selection
-    streams = dict[bytes, None]()
-    others = Counter[str]()
-    listing = Deadline(_LISTING_TIMEOUT_S)
+    stream_keys = dict[bytes, None]()  # an ordered set, as SCAN may repeat keys
+    skipped_by_type = Counter[str]()
+    listing_deadline = Deadline(_LISTING_TIMEOUT_S)
     async for page in scanned(link):
         keys = [key for key in page if selection.has_name(key.decode(errors="replace"))]
         kinds = await link.ask(*(("TYPE", key) for key in keys)) if keys else []
         for key, kind in zip(keys, kinds, strict=True):
-            if kind == b"stream" or not isinstance(kind, bytes):
-                streams[key] = None
-            elif kind != b"none":
+            is_refused = not isinstance(kind, bytes)  # The key may still be a stream.
+            if kind == b"stream" or is_refused:
+                stream_keys[key] = None
+            elif kind != b"none":  # `none` is a key that has been deleted since the scan.
                 type_name = replies.shown(kind)
-                others[type_name] += 1
-                if others[type_name] <= _OTHER_KEYS_MAX:
+                skipped_by_type[type_name] += 1
+                if skipped_by_type[type_name] <= _OTHER_KEYS_MAX:
                     yield MirrorPlanItem(
                         kind=type_name, name=replies.shown(key), obstacle=_NO_STREAM
                     )
-        if not listing.left_s():
+        if not listing_deadline.left_s():
             yield MirrorPlanItem(kind="keys", detail="there are too many to list them all")
             break
-    for type_name, count in sorted(others.items()):
+    for type_name, count in sorted(skipped_by_type.items()):
         if count > _OTHER_KEYS_MAX:
             detail = f"{count - _OTHER_KEYS_MAX} more keys"
             yield MirrorPlanItem(kind=type_name, detail=detail, obstacle=_NO_STREAM)
     viewing = Deadline(_VIEWING_TIMEOUT_S)
     reading = Deadline(_READING_TIMEOUT_S)
-    for key in sorted(streams):
+    for key in sorted(stream_keys):
         if not viewing.left_s():
             yield MirrorPlanItem(kind="stream", name=replies.shown(key), detail="not examined")
             continue
-        with suppress(StaleView):
+        with suppress(StaleView):  # The key was deleted or replaced meanwhile.
             for item in await _stream_items(mirror, key, reading):
                 yield item
 
 
 async def _stream_items(mirror: RedisMirror, key: bytes, reading: Deadline) -> list[MirrorPlanItem]:
+    """Describes a stream and its groups. The sizes of entries are checked until `reading`."""
     name = replies.shown(key)
     stream = MirrorPlanItem(kind="stream", name=name)
     items = [stream]
@@ -162,22 +166,25 @@ async def _check_sizes(
     mirror: RedisMirror, key: bytes, view: StreamView, reading: Deadline
 ) -> bool:
     """Raises StreamBlocked if an entry is too large. Returns False if the time ran out first."""
-    first = 0
-    count = FIRST_PAGE_ENTRIES
+    next_id = 0
+    page_size = FIRST_PAGE_ENTRIES
     bytes_max = mirror.sink.limits.record_bytes_max
-    while view.length and first <= min(view.last_id, ID_MAX):
+    while view.length and next_id <= min(view.last_id, ID_MAX):
         if not reading.left_s():
             return False
-        (reply,) = await mirror.link.ask(("XRANGE", key, format_id(first), "+", "COUNT", count))
+        (reply,) = await mirror.link.ask(
+            ("XRANGE", key, format_id(next_id), "+", "COUNT", page_size)
+        )
         page = replies.entries_of(reply)
         for entry in page:
             overhead = _FIELD_OVERHEAD_BYTES_MAX * len(entry.fields)
-            if sum(map(len, entry.fields)) + overhead > bytes_max:
+            may_be_too_large = sum(map(len, entry.fields)) + overhead > bytes_max
+            if may_be_too_large:
                 record = await mirror.work.run(replies.stored_record(entry.fields, bytes_max))
                 if len(record) > bytes_max:
                     raise StreamBlocked(too_large(entry.id, len(record), bytes_max))
-        if len(page) < count:
+        if len(page) < page_size:
             break
-        first = page[-1].id + 1
-        count, _ = next_page_entries(page, count, mirror.run)
+        next_id = page[-1].id + 1
+        page_size, _ = next_page_entries(page, page_size, mirror.run)
     return True

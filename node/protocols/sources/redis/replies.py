@@ -1,4 +1,8 @@
-"""Parses what a mirror's Redis source replies about a stream, its entries and its groups."""
+"""Parses what a mirror's Redis source replies about a stream, its entries and its groups.
+
+A map arrives as a flat list of names and values. An error reply is a ResponseError value, for which
+`checked` raises. An entry id `MS-SEQ` is held as one integer.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +56,10 @@ class StreamView:
     length: int
     last_id: int
     max_deleted_id: int
-    head: pb.StreamHead
+    head: pb.StreamHead  # the stream's counters, deadline and settings, as the copy stores them
     ends: list[Entry]
     groups: list[Group]
-    idempotent_ids: int
+    idempotent_ids: int  # how many ids of XADD IDMP the source remembers
 
     @property
     def entries_mark(self) -> int:
@@ -159,7 +163,7 @@ def stored_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
     if is_small(fields):
         record = record_of(fields)
         if len(record) <= bytes_max:
-            yield 5 + len(fields)
+            yield 5 + len(fields)  # the estimated cost in microseconds
             return record
     return (yield from fitting_record(fields, bytes_max))
 
@@ -174,6 +178,7 @@ def _is_missing(reply: Any) -> bool:
 
 
 def _time_ms(now_ms: int, idle_ms: int) -> int:
+    """Returns when an idle time began, or -1 if Redis reports that there was no activity."""
     return -1 if idle_ms < 0 else max(0, now_ms - idle_ms)
 
 
