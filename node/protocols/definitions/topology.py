@@ -1,4 +1,8 @@
-"""Compares and changes policies, exchanges and bindings."""
+"""Compares and changes policies, exchanges and bindings.
+
+Each class is a `Kind` of planner.py. `key` identifies a definition. `change` and `removal` only
+return a `Change`, which the planner runs later or, in a dry run, checks for a `Loss` of messages.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class PolicyKind(Kind[Policy]):
             return loss_of((await self.store(wanted, validate_only=True)).impact)
 
         if current is not None:
-            current.ClearField("earlier_ttls")
+            current.ClearField("earlier_ttls")  # The broker maintains this field itself.
         if current == wanted:
             return None
         store = partial(self.store, wanted, allow_data_loss=True)
@@ -96,7 +100,8 @@ class ExchangeKind(Kind[ExchangeInfo]):
 
 
 def _changes_exchange(current: ExchangeConfig, asked: ExchangeConfig) -> bool:
-    """Returns whether a declaration sets the default alternate or the arguments."""
+    """Returns whether declaring the exchange again would change it. Raises Conflict if a fixed
+    setting differs. A declaration can set the default alternate, and add unrecorded arguments."""
     old = {field.name: value for field, value in current.ListFields()}
     new = {field.name: value for field, value in asked.ListFields()}
     for name in ExchangeConfig.DESCRIPTOR.fields_by_name:

@@ -2,6 +2,10 @@
 
 Both use the package name quorumq.v1, but several fields were renumbered. A request is treated as
 legacy only if it has a shape that no valid current request has. Decoders raise DecodeError.
+
+Where field numbers collide, the same bytes are parsed as both a `legacy` and a current message.
+Protobuf keeps unknown fields, so a legacy message need only declare those that have changed. In
+Commit and GetPositions, the legacy list has the number of today's `subscription_id`.
 """
 
 from __future__ import annotations
@@ -28,8 +32,9 @@ def decode_read(data: bytes) -> pb.ReadRequest | legacy.LegacyReadRequest:
     if old.accept_codecs or old.max_records or len(old.partitions) > 1:
         return old
     # The current `start` has the same field number, and looks like a partition with one field.
-    if any(len(at.ListFields()) > 1 or at.earliest or at.latest for at in old.partitions):
-        return old
+    for partition in old.partitions:
+        if len(partition.ListFields()) > 1 or partition.earliest or partition.latest:
+            return old
     return pb.ReadRequest.FromString(data)
 
 
@@ -44,9 +49,11 @@ def read_request(old: legacy.LegacyReadRequest) -> pb.ReadRequest:
         accept_codecs=sorted(set(old.accept_codecs)),  # type: ignore[arg-type]
         by=old.by,  # type: ignore[arg-type]
     )
-    for at in old.partitions:
-        until = at.until_offset if at.HasField("until_offset") else None
-        request.partitions.add(partition=at.partition, start=start_position(at), until_offset=until)
+    for partition in old.partitions:
+        until = partition.until_offset if partition.HasField("until_offset") else None
+        request.partitions.add(
+            partition=partition.partition, start=start_position(partition), until_offset=until
+        )
     return request
 
 
@@ -71,6 +78,7 @@ def read_response(response: wire.ReadResponse) -> wire.ReadResponse:
 
 
 def decode_list_offsets(data: bytes) -> admin_pb2.ListOffsetsRequest:
+    """A legacy query has its position in fields of its own instead of in `start`."""
     request = admin_pb2.ListOffsetsRequest.FromString(data)
     if 0 < len(request.queries) <= _ITEMS_MAX and not request.queries[0].HasField("start"):
         for query in request.queries:
@@ -89,7 +97,7 @@ def decode_commit(data: bytes) -> pb.CommitRequest:
     positions = [pb.CommitPosition.FromString(position) for position in old.positions]
     old.ClearField("positions")
     request = pb.CommitRequest.FromString(old.SerializeToString())
-    if request.positions:
+    if request.positions:  # Only a current request has positions under the current number.
         return pb.CommitRequest.FromString(data)
     request.positions.extend(positions)
     return request
@@ -106,6 +114,7 @@ def get_positions_request(data: bytes) -> pb.GetPositionsRequest:
 
 
 def decode_get_positions(data: bytes) -> pb.GetPositionsRequest:
+    """Takes a `subscription_id` that is not printable for a legacy list of partitions."""
     try:
         request = pb.GetPositionsRequest.FromString(data)
     except DecodeError:  # partition numbers above 127 are not valid UTF-8

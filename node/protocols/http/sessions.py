@@ -113,6 +113,7 @@ class BrowserSessions:
 
     def _cookie(self, request: web.Request, secret: str) -> dict[str, str]:
         """Returns the header that sets the cookie, or that deletes it if `secret` is empty."""
+        # The two negations round up to whole seconds.
         lifetime_s = -(-self._node.config.http_session_ms // 1000) if secret else 0
         cookie = f"{self._cookie_name(request)}={secret}; Max-Age={lifetime_s}; Path=/; HttpOnly"
         # An https origin on a plaintext connection means that a proxy has terminated TLS.

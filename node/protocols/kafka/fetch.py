@@ -151,7 +151,7 @@ class KafkaFetch(KafkaModule):
             woken.set()
 
     async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
-        if request.session_epoch not in (-1, 0):
+        if request.session_epoch not in (-1, 0):  # Only these two mean a full request.
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
             steps = encode_fetch_response(call.version, call.throttle_ms(), code, [])
             return await self._api.work.run(steps)
@@ -205,16 +205,16 @@ class KafkaFetch(KafkaModule):
         for attempt in range(1, _WAITS_MAX + 1):
             if attempt == _WAITS_MAX:
                 quiet.clear()
-            answers = quiet.answers
-            count = len(answers)
+            answers = quiet.answers  # A partition that changes is removed from this dictionary.
+            quiet_count = len(answers)
             fetch.quiet_rows = [answers.get(key, b"") for key in fetch.keys]
             # One stays active, because a fetch without a readable partition does not wait.
             if first := next(filter(None, fetch.quiet_rows), None):
                 fetch.quiet_rows[fetch.quiet_rows.index(first)] = b""
             woken = asyncio.Event()
-            quiet.on_change = woken.set if count else ignore
+            quiet.on_change = woken.set if quiet_count else ignore
             await self._wait(call, fetch, deadline.left_s(), woken)
-            if len(answers) == count or not deadline.left_s():
+            if len(answers) == quiet_count or not deadline.left_s():
                 return
 
     async def _read(self, call: KafkaCall, fetch: _Fetch) -> list[FetchAnswer]:
@@ -238,11 +238,8 @@ class KafkaFetch(KafkaModule):
                 is_held_back = self._sending.is_tight and call.is_congested()
                 for position, partition in fetch.active.items():
                     _, wanted = fetch.asked[position]
-                    if (
-                        partition.refused is None
-                        and partition not in elsewhere
-                        and not is_held_back
-                    ):
+                    is_served = partition.refused is None and partition not in elsewhere
+                    if is_served and not is_held_back:
                         batches[partition] = await self._fill(
                             call, partition, wanted.partition_max_bytes, budget
                         )

@@ -65,13 +65,17 @@ _PartitionResponse = _TopicResponse.PartitionProduceResponse
 
 @dataclass(slots=True)
 class _PendingBatch:
-    """Follows the batch of one partition from the request to its row in the response."""
+    """Follows the batch of one partition from the request to its row in the response.
 
-    key: PartitionKey
-    sequence: SelfFencedSequence | None = None
+    `_admit` sets `sequence` and `target`, `_queue` sets `data` and `answered`, and `_finish` sets
+    the outcome. A failure at any step sets `code`.
+    """
+
+    key: PartitionKey  # Kafka's name of the topic, and the partition
+    sequence: SelfFencedSequence | None = None  # None unless the producer is idempotent
     target: AppendTarget | None = None
     data: bytes = b""  # A resend transcodes it again, because the result may be far larger.
-    answered: asyncio.Future[wire.ProduceResponse] | None = None
+    answered: asyncio.Future[wire.ProduceResponse] | None = None  # None if it was never queued
     base_offset: int = -1
     append_time_ms: int = -1
     code: KafkaCode = KafkaCode.NONE
@@ -99,7 +103,7 @@ class _PendingBatch:
             self.message = f"record {index} of the batch is invalid{more}: {text}"
 
 
-_HeldBatch = tuple[_PendingBatch, bytes, KafkaBatchHeader]
+_HeldBatch = tuple[_PendingBatch, bytes, KafkaBatchHeader]  # admitted, awaiting its transaction
 
 
 class KafkaProduce(KafkaModule):
@@ -127,6 +131,7 @@ class KafkaProduce(KafkaModule):
             order = self._orders[call.closed] = ProduceOrder()
         received_at = asyncio.get_running_loop().time()
         call.limit_time(min(max(request.timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
+        # `previous` is the `finished` of the connection's preceding request.
         previous, finished = order.next_turn()
         try:
             async with order.queueing:
@@ -261,7 +266,8 @@ class KafkaProduce(KafkaModule):
                 await self._yield_after(size)
             batch = decoder.batch
             del decoder
-            if len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data)):
+            has_grown = len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data))
+            if has_grown:  # Unlike the call below, this one holds the reservation.
                 return await self._log.append(target, batch, sequence, call.context)
         return await self._log.append(target, batch, sequence, call.context)
 

@@ -67,22 +67,25 @@ class DefinitionsFile:
 
     def __init__(self, data: bytes, vhost: str | None) -> None:
         self._document = document = _parsed(data)
-        self._only = vhost
+        self._only = vhost  # the filter
         original = Definition("the file", "", document).get("original_vhost_name", str, "")
-        self._implied = vhost or original or DEFAULT_VHOST
+        self._implied = vhost or original or DEFAULT_VHOST  # of the items that name none
         self.is_filtered = vhost is not None
-        # Without this note, the topology of one application could land unnoticed in `default`.
+        # The report shows this, lest the topology of one application land unnoticed in `default`.
         self.is_vhost_assumed = not (vhost or original) and any(
             "vhost" not in item.fields
             for name in (*_TOPOLOGY, "policies")
             for item in self.items(name)
         )
         if vhost is not None:
-            sections = ("vhosts", *_TOPOLOGY)
-            names = sorted({item.vhost for name in sections for item in self._all(name)})
-            if names and vhost not in names:
-                listed = ", ".join(map(repr, names))
-                raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
+            self._require_vhost(vhost)
+
+    def _require_vhost(self, vhost: str) -> None:
+        sections = ("vhosts", *_TOPOLOGY)
+        names = sorted({item.vhost for name in sections for item in self._all(name)})
+        if names and vhost not in names:
+            listed = ", ".join(map(repr, names))
+            raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
 
     def items(self, section: str) -> Iterator[Definition]:
         for item in self._all(section):

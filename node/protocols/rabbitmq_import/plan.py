@@ -1,4 +1,8 @@
-"""Translates a definitions file into the declarations that recreate it. It needs no cluster."""
+"""Translates a definitions file into the declarations that recreate it. It needs no cluster.
+
+What cannot be translated goes into the `ImportReport`: `skip` for an item that is left out, `lacks`
+for a missing feature, and `note` for a harmless difference. applying.py carries out the plan.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ class PlannedQueue(NamedTuple):
     item: ImportItem
     namespace: str
     config: QueueConfig
-    policy: QueueConfig | None = None  # It holds the values of folded policies.
+    policy: QueueConfig | None = None  # settings beside its arguments; see storing_policies.py
 
 
 class PlannedBinding(NamedTuple):
@@ -80,7 +84,8 @@ class ImportPlan:
     ) -> None:
         self.virtual_hosts: dict[str, PutVirtualHostRequest] = {}  # by RabbitMQ's name
         self.policies: list[PlannedPolicy] = []
-        # An export of quorumq shows the own policy of a queue or exchange as a policy.
+        # quorumq exports the settings beside a resource's arguments as its "own" policy, which is
+        # named like `queue.NAME`. These are recognized again, and kept by their queue or exchange.
         self.own_policies: dict[ImportItem, Policy] = {}
         self.exchanges: list[PlannedExchange] = []
         self.queues: list[PlannedQueue] = []
@@ -89,7 +94,7 @@ class ImportPlan:
         self.permissions: dict[ImportItem, TranslatedPermission] = {}
         # The exchanges and queues that the file has, whether or not they can be imported.
         self.defined: set[ImportItem] = set()
-        self._of_rabbitmq: set[ImportItem] = set()
+        self._of_rabbitmq: set[ImportItem] = set()  # created by RabbitMQ itself, so left out
         self._report = report
         for vhost in file.items("vhosts"):
             self._add_to_virtual_host(vhost, self._settings_of(vhost))
@@ -110,6 +115,7 @@ class ImportPlan:
             )
 
     def _namespace(self, definition: Definition) -> str:
+        """Returns the namespace of an item's virtual host, and records it in the report."""
         try:
             namespace = namespace_of(definition.vhost)
         except RequestRefused as error:

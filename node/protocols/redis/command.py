@@ -78,7 +78,7 @@ class Command:
         self.keys = keys
         self.flags = flags.split()
         self.label = name.upper().replace("|", " ")
-        self.is_local = not inspect.iscoroutinefunction(handler)
+        self.is_local = not inspect.iscoroutinefunction(handler)  # The handler never waits.
         self.uses_keys = "write" in self.flags or "readonly" in self.flags
         self.needs_login = "no_auth" not in self.flags
         self.is_blocking = "blocking" in self.flags
@@ -95,7 +95,9 @@ class Command:
             key_count = (len(request) - first) // 2
             return request[first : first + key_count]
         first, last = self.keys
-        return request[first : last + 1 or None] if first else ()
+        if not first:
+            return ()
+        return request[first:] if last == -1 else request[first : last + 1]
 
     def _help(self, _session: object, _args: object) -> Reply:
         lines = [f"{self.label} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
@@ -104,6 +106,7 @@ class Command:
 
 def find_command(table: Mapping[bytes, Command], request: Sequence[bytes]) -> Command:
     """Raises CommandError if there is no such command, or if it takes other arguments."""
+    # The slices keep a huge argument from being copied. No name is that long.
     command = table.get(request[0]) or table.get(request[0][:64].upper())
     if command is None:
         raise refusal_of(request)
@@ -112,18 +115,23 @@ def find_command(table: Mapping[bytes, Command], request: Sequence[bytes]) -> Co
             name = quoted(request[1])
             raise CommandError(f"ERR unknown subcommand '{name}'. Try {command.label} HELP.")
         command = subcommand
-    if len(request) != command.arity and not 0 < -command.arity <= len(request):
+    is_variadic = command.arity < 0
+    if len(request) != command.arity and not (is_variadic and len(request) >= -command.arity):
         raise wrong_arity(command.name)
     if len(request) > OPTIONS_MAX and command.name not in _WITH_LISTS:
-        if command.name.endswith("subscribe"):
-            if len(request) - 1 > CHANNELS_PER_COMMAND_MAX:
-                text = f"ERR a command may name {CHANNELS_PER_COMMAND_MAX} channels at most"
-                raise CommandError(text)
-        elif command.keys != ALL_KEYS:
-            check_options(len(request) - 1)
-        elif len(request) - 1 > KEYS_PER_COMMAND_MAX:
-            raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")
+        _check_long_request(command, len(request) - 1)
     return command
+
+
+def _check_long_request(command: Command, argument_count: int) -> None:
+    if command.name.endswith("subscribe"):
+        if argument_count > CHANNELS_PER_COMMAND_MAX:
+            text = f"ERR a command may name {CHANNELS_PER_COMMAND_MAX} channels at most"
+            raise CommandError(text)
+    elif command.keys != ALL_KEYS:
+        check_options(argument_count)
+    elif argument_count > KEYS_PER_COMMAND_MAX:
+        raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")
 
 
 def wrong_arity(name: str) -> CommandError:

@@ -73,7 +73,7 @@ def encode(reply: Reply, version: int) -> Sequence[bytes]:
 def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
     """Encodes a reply of any length in steps, depth first, with a stack of iterators."""
     encoded = EncodedParts()
-    parts = list[bytes]()
+    parts = list[bytes]()  # small pieces, which are joined before they go to `encoded`
     is_resp3 = version == 3
     open_containers: list[Iterator[Any]] = [iter((reply,))]
     while open_containers:
@@ -85,14 +85,14 @@ def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
             if type(element) is EncodedParts:
                 if sum(map(len, element)) < _COPIED_BYTES_MAX:
                     parts += element
-                else:
+                else:  # Large pieces are passed on without being copied.
                     encoded += (b"".join(parts), *element)
                     parts.clear()
             elif isinstance(element, CONTAINERS):
                 head, elements = _opened(element, is_resp3)
                 parts.append(head)
                 open_containers.append(elements)
-                break
+                break  # The outer container's iterator continues when this one is exhausted.
             else:
                 parts.append(_scalar(element, is_resp3))
         else:
@@ -102,7 +102,11 @@ def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
 
 
 def _opened(container: Any, is_resp3: bool) -> tuple[bytes, Iterator[Any]]:
-    """Returns the head of a container, and its elements."""
+    """Returns the head of a container, and its elements.
+
+    `Pairs` and a dict are both maps in RESP3. In RESP2, the first is an array of pairs and the
+    second a flat array.
+    """
     kind = type(container)
     if kind is Pairs and not is_resp3:
         container = container.pairs

@@ -42,9 +42,10 @@ async def list_users_without(call: ManagementCall) -> JsonReply:
 
 
 async def get_permission(call: ManagementCall) -> JsonReply:
-    for item in await _items(call):
-        return listing.single(call, item)
-    raise _no_permission(call)
+    items = await _items(call)
+    if not items:
+        raise _no_permission(call)
+    return listing.single(call, items[0])
 
 
 async def put_permission(call: ManagementCall) -> JsonReply:
@@ -58,14 +59,16 @@ async def put_permission(call: ManagementCall) -> JsonReply:
         sum(expression.count("|") for expression in given.values()),
         lambda: translate_permission(account.name, namespace, **given),
     )
-    for problem, advice in permission.gaps:
+    if permission.gaps:  # ACL entries cannot express a part of it.
+        problem, advice = permission.gaps[0]
         raise RequestRefused("BAD_REQUEST", f"{problem} {advice}")
     _refuse_wider_rights(account, permission)
     if any(is_given_prefix(entry.topic) for entry in permission.entries):
-        # These need the same machine version as notes. The refusal must precede any revocation.
+        # A prefix like `orders.**` needs the same cluster version as notes. If a node is too old,
+        # the request must fail before any right is revoked.
         await call.api.security.ensure_user_notes()
-    is_implied = permission.entries and expressions_of(permission.entries) == given
-    note = () if is_implied else tuple(given.values())
+    reads_back = permission.entries and expressions_of(permission.entries) == given
+    note = () if reads_back else tuple(given.values())
     await call.api.security.set_user_note(account.name, namespace, note, call.context)
     current = users.permissions_of(account).get(namespace)
     await users.replace_rights(call, current or (), permission.entries)
@@ -96,9 +99,11 @@ def _refuse_wider_rights(account: Account, permission: TranslatedPermission) -> 
     """A permission must not appear to restrict a user who may use all namespaces."""
     for entry in account.entries:
         if entry.cluster or entry.topic == ALL_TOPICS:
-            here = AclEntry(action=entry.action, topic=f"{permission.namespace}/*")
-            is_relevant = any(expressions_of([here]).values())
-            if is_relevant and not any(includes(one, here) for one in permission.entries):
+            in_namespace = AclEntry(action=entry.action, topic=f"{permission.namespace}/*")
+            is_rabbitmq_right = any(expressions_of([in_namespace]).values())
+            if is_rabbitmq_right and not any(
+                includes(one, in_namespace) for one in permission.entries
+            ):
                 text = (
                     f"{account.name} has wider rights in all virtual hosts; first remove its tag"
                     f" administrator, or its ACL entries on the cluster and on {ALL_TOPICS}"
@@ -132,6 +137,7 @@ def _encoded(entries: Sequence[AclEntry]) -> set[bytes]:
 
 
 def _size(accounts: Sequence[Account]) -> int:
+    """Estimates the work of converting the accounts, in items."""
     return sum(1 + len(one.entries) + len(one.notes) for one in accounts)
 
 

@@ -41,8 +41,8 @@ async def delete_vhost(call: ManagementCall) -> JsonReply:
     await _check_caller(call)
     await _check_contents(call)
     await _revoke_rights(call)
-    for user, own in notes.items():
-        if host.namespace in own:
+    for user, notes_by_namespace in notes.items():
+        if host.namespace in notes_by_namespace:
             with ignoring("USER_NOT_FOUND"):
                 await call.api.security.set_user_note(user, host.namespace, (), call.context)
     await _close_connections(call)
@@ -124,10 +124,11 @@ async def _delete_queues(call: ManagementCall) -> None:
 
     # Deleting a queue deletes its topic only if no other queue uses it. So the queues on the topics
     # of others go first, and then all the rest.
-    for is_due in (has_foreign_topic, bool):
+    for is_last_pass in (False, True):
         request = queues_pb2.ListQueuesRequest(**call.scope)
         async for page in call.pages(call.api.queues.list_queues, request):
-            await for_each(filter(is_due, page.queues), delete, _AT_ONCE)
+            due = (info for info in page.queues if is_last_pass or has_foreign_topic(info))
+            await for_each(due, delete, _AT_ONCE)
 
 
 async def _delete_routing(call: ManagementCall) -> None:

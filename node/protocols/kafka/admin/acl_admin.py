@@ -44,9 +44,8 @@ class AclRequests(KafkaModule):
                 operation=binding.operation,
                 permission_type=binding.permission_type,
             )
-            by_resource[binding.resource_type, binding.resource_name, binding.pattern_type].append(
-                acl
-            )
+            resource = binding.resource_type, binding.resource_name, binding.pattern_type
+            by_resource[resource].append(acl)
             await call.pace()
         resources = await call.rows(
             _Resource(resource_type=kind, resource_name=name, pattern_type=pattern, acls=acls)

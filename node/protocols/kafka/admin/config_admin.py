@@ -2,6 +2,10 @@
 
 `topic_configs` and `group_configs` translate the configs of topics and groups. Those of a broker
 are derived here from the node's settings, and cannot be changed.
+
+Both kinds of alteration share `_alter`, and differ in their parser: `_replacements` for
+AlterConfigs, and `_amendments` for IncrementalAlterConfigs. `outcomes` calls a method for each
+resource of a request, and turns its result or refusal into the fields of a response row.
 """
 
 from __future__ import annotations
@@ -46,13 +50,14 @@ from node.protocols.kafka.topic_lookup import (
 )
 from node.v1 import definitions_pb2 as own
 
+# Kafka's resource types.
 _TOPIC = 2
 _BROKER = 4
 _LOGGER = 8
 _CLIENT_METRICS = 16
 _GROUP = 32
 _RESOURCE_TYPES = (_TOPIC, _BROKER, _LOGGER, _CLIENT_METRICS, _GROUP)
-_SET, _DELETE, _APPEND, _SUBTRACT = range(4)
+_SET, _DELETE, _APPEND, _SUBTRACT = range(4)  # the operations of IncrementalAlterConfigs
 
 _Described = wire.DescribeConfigsResponse.DescribeConfigsResult
 _Entry = _Described.DescribeConfigsResourceResult
@@ -182,6 +187,13 @@ class ConfigRequests(KafkaModule):
             return await self._alter_group(call, parse_changes, validate_only, asked)
         if asked.resource_type != _TOPIC:
             return await self._alter_broker(call, parse_changes, asked)
+        await self._alter_topic(call, parse_changes, validate_only, asked)
+        return None
+
+    async def _alter_topic(
+        self, call: KafkaCall, parse_changes: _ChangeParser, validate_only: bool, asked: Any
+    ) -> None:
+        """Reads, changes and writes the configs. It starts over after a concurrent change."""
         while True:
             # Outdated settings could suggest that the change has been made already.
             await self._topology.await_current(call.context)
@@ -196,7 +208,7 @@ class ConfigRequests(KafkaModule):
             request.deletes_remote = new.deletes_remote(wanted)
             try:
                 await self._definitions.configure_topic(request, call.context)
-                return None
+                return
             except RequestRefused as refused:
                 is_overtaken = refused.reason == "OPERATION_CONFLICT" and refused.error.retriable
                 if not is_overtaken or not call.context.time_remaining():
@@ -236,6 +248,7 @@ class ConfigRequests(KafkaModule):
 def _configure_request(
     topic: Topic, old: TopicConfigs, new: TopicConfigs
 ) -> own.ConfigureTopicRequest:
+    """Names the changed settings in the mask. One that is named but has no value is reset."""
     request = own.ConfigureTopicRequest(
         name=topic.name,
         topic_id=topic.topic_id,
@@ -281,9 +294,11 @@ def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str
     Settings that were never made stay unset, or a native topic would get seven days of retention.
     Where a policy hides the topic's own value, a client that writes back what it has read keeps it.
     """
-    reset = old.overrides() if old else ()
-    changes = {**dict.fromkeys(reset), **{one.name: one.value for one in configs}}
-    for name, value in old.imposed.items() if old else ():
+    given: dict[str, str | None] = {config.name: config.value for config in configs}
+    if old is None:
+        return given
+    changes: dict[str, str | None] = {**dict.fromkeys(old.overrides()), **given}
+    for name, value in old.imposed.items():
         if changes.get(name) in (None, value):
             changes.pop(name, None)
     return changes

@@ -1,5 +1,9 @@
 """Translates between Kafka's topic configs and the settings of a topic.
 
+A *config* is Kafka's text value, such as `retention.ms`, with -1 for no limit. A *setting* is a
+field of `pb.TopicConfig`, with 0 for no limit. A *native* change uses quorumq's own API. `POLICY`
+is Kafka's `cleanup.policy`, which is unrelated to the broker's policies that *impose* settings.
+
 A topic stores the configs as they were given, beside the settings that they translate to. Only the
 settings have an effect. A stored config is reported for as long as it still translates to the
 present settings; after a native change, the setting itself is reported.
@@ -138,6 +142,33 @@ class TopicConfigs:
     def changed(self, changes: Mapping[str, str | None], replication_factor: int) -> TopicConfigs:
         """Returns a copy with the changes, where None means the default. Raises KafkaRefused."""
         before = self.values()
+        given = self._given_after(changes, replication_factor)
+        settings = pb.TopicConfig()
+        settings.CopyFrom(self.settings)
+        to_apply = {name: given.get(name, DEFAULTS[name]) for name in changes if name in DEFAULTS}
+        policies = list_items(to_apply.get(POLICY, before[POLICY]))
+        toggles_deletion = ("delete" in policies) != ("delete" in list_items(before[POLICY]))
+        if toggles_deletion:
+            # The retention keeps the value that was reported, whether or not it now applies.
+            for name in _RETENTION_MINIMUMS:
+                if to_apply.setdefault(name, before[name]) != DEFAULTS[name]:
+                    given[name] = to_apply[name]
+        for name in _FIELDS:
+            if name in to_apply:
+                _apply_config(settings, name, to_apply[name])
+        _set_policies(settings, policies)
+        if is_set(self.imposed, ENABLE) and any(local_limits({**given, ENABLE: "true"}).values()):
+            # A policy shows tiering as enabled, so a client sets a local limit without enabling it.
+            given.setdefault(ENABLE, "true")
+        _set_local_limits(settings, local_limits(given))
+        changed = TopicConfigs(settings, given, self.imposed)
+        check_tiering(before, changed.values())
+        return changed
+
+    def _given_after(
+        self, changes: Mapping[str, str | None], replication_factor: int
+    ) -> dict[str, str]:
+        """Validates the changes, and returns `given` with them applied."""
         given = dict(self.given)
         for name, value in changes.items():
             definition = topic_config(name)
@@ -147,28 +178,7 @@ class TopicConfigs:
                 given[name] = definition.checked(name, value)
         if changes.get(IN_SYNC) is not None:
             _check_in_sync(int(given[IN_SYNC]), replication_factor)
-        settings = pb.TopicConfig()
-        settings.CopyFrom(self.settings)
-        values = {name: given.get(name, DEFAULTS[name]) for name in changes if name in DEFAULTS}
-        policies = list_items(values.get(POLICY, before[POLICY]))
-        if ("delete" in policies) != ("delete" in list_items(before[POLICY])):
-            # The retention keeps the value that was reported, whether or not it now applies.
-            for name in _RETENTION_MINIMUMS:
-                if values.setdefault(name, before[name]) != DEFAULTS[name]:
-                    given[name] = values[name]
-        for name in _FIELDS:
-            if name in values:
-                _apply_config(settings, name, values[name])
-        _set_policies(settings, policies)
-        if is_set(self.imposed, ENABLE) and any(local_limits({**given, ENABLE: "true"}).values()):
-            given.setdefault(ENABLE, "true")  # The client sees no need to set it.
-        for name, limit in local_limits(given).items():
-            settings.ClearField(name)
-            if limit:
-                setattr(settings, name, limit)
-        changed = TopicConfigs(settings, given, self.imposed)
-        check_tiering(before, changed.values())
-        return changed
+        return given
 
 
 def new_configs(
@@ -195,6 +205,13 @@ def _apply_config(settings: pb.TopicConfig, name: str, value: str) -> None:
         settings.batch_bytes_max = max(batch_bytes_max, settings.record_bytes_max)
     elif name not in _RETENTION_MINIMUMS and value == DEFAULTS[name]:
         settings.ClearField(_FIELDS[name])  # Nodes of older releases refuse these fields.
+
+
+def _set_local_limits(settings: pb.TopicConfig, limits: Mapping[str, int]) -> None:
+    for name, limit in limits.items():
+        settings.ClearField(name)
+        if limit:
+            setattr(settings, name, limit)
 
 
 def _local_limits_of(settings: pb.TopicConfig) -> dict[str, int]:

@@ -1,7 +1,10 @@
 """Serves ShareFetch and ShareAcknowledge.
 
 Acknowledgements and the fetch of one request run side by side, so they can share a log entry. The
-response waits for both.
+response waits for both: `_start_settling`, then `_lease`, then `_finish_settling`.
+
+A share group is a queue on each of its topics. Kafka's acquiring is *leasing* here, and its
+acknowledging is *settling*. A `FetchSource` is a member's access to one partition of such a queue.
 """
 
 from __future__ import annotations
@@ -132,11 +135,11 @@ class KafkaShares(KafkaModule):
             return ShareFetchResponse(**error)
         if wants_records:
             # librdkafka accepts a response that exceeds the limit by only 512 bytes.
-            listed = sum(
+            certain_rows = sum(
                 bool(partition.batches) or epoch == OPENING_EPOCH
                 for partition in partitions.values()
             )
-            limits = limits._replace(bytes_max=limits.bytes_max - ROW_BYTES * listed)
+            limits = limits._replace(bytes_max=limits.bytes_max - ROW_BYTES * certain_rows)
             await self._lease(call, session, [partitions[key] for key in wanted], limits, wait_s)
         await self._finish_settling(call, request, partitions)
         rows = await call.rows(
@@ -199,6 +202,7 @@ class KafkaShares(KafkaModule):
     async def _find_sources(
         self, call: KafkaCall, session: ShareSession, partitions: _Partitions
     ) -> None:
+        """Sets each partition's `source`, or why it has none. Requests name topics only by id."""
         by_id: dict[UUID, dict[int, _Partition]] = {}
         for (topic_id, number), partition in partitions.items():
             by_id.setdefault(topic_id, {})[number] = partition

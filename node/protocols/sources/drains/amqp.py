@@ -53,6 +53,7 @@ _DELIVERY_COUNTS = (b"x-delivery-count", b"x-acquired-count")
 M = TypeVar("M", bound=AmqpMethod)
 
 _CHANNEL = 1
+_CONNECTION_CHANNEL = 0
 _CAPABILITIES = ("authentication_failure_close", "consumer_cancel_notify")
 
 
@@ -61,7 +62,7 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
     the listener's codec, which leaves properties as they were sent."""
 
     HEARTBEAT = HEARTBEAT
-    _message: PartialMessage | None = None
+    _message: PartialMessage | None = None  # the delivery whose content frames are arriving
 
     def tell(self, method: AmqpMethod, channel: int = _CHANNEL) -> None:
         self.send(method_frame(channel, method))
@@ -97,17 +98,19 @@ class AmqpConnection(SourceConnection[AmqpMethod | PartialMessage]):
         login = m.ConnectionStartOk(
             client_properties=properties, mechanism=mechanism, response=response, locale="en_US"
         )
-        tune = await self.call(login, m.ConnectionTune, 0)
+        tune = await self.call(login, m.ConnectionTune, _CONNECTION_CHANNEL)
         frame_max = min(tune.frame_max or FRAME_BYTES_MAX, FRAME_BYTES_MAX)
         tuned = m.ConnectionTuneOk(channel_max=1, frame_max=frame_max, heartbeat=3 * HEARTBEAT_S)
-        self.tell(tuned, 0)
+        self.tell(tuned, _CONNECTION_CHANNEL)
         vhost = self.broker.path or "/"
-        await self.call(m.ConnectionOpen(virtual_host=vhost), m.ConnectionOpenOk, 0)
+        await self.call(
+            m.ConnectionOpen(virtual_host=vhost), m.ConnectionOpenOk, _CONNECTION_CHANNEL
+        )
         await self.call(m.ChannelOpen(), m.ChannelOpenOk)
 
     async def _log_out(self) -> None:
         await self.call(m.ChannelClose(reply_code=200), m.ChannelCloseOk)
-        await self.call(m.ConnectionClose(reply_code=200), m.ConnectionCloseOk, 0)
+        await self.call(m.ConnectionClose(reply_code=200), m.ConnectionCloseOk, _CONNECTION_CHANNEL)
 
     def _parse(self) -> AmqpMethod | PartialMessage | None:
         buffer = self._buffer
@@ -177,7 +180,7 @@ class _Rabbitmq(SourceBroker):
         plan, report = await self._management.load(
             definitions, self._imported_names(queues), is_dry_run=True
         )
-        lacking: dict[tuple[str, str], str] = {}
+        lacking: dict[tuple[str, str], str] = {}  # the first problem of each item, by kind and name
         for finding in report.findings:
             if finding.level == "missing":
                 lacking.setdefault((finding.kind, finding.name), finding.problem)
@@ -192,6 +195,7 @@ class _Rabbitmq(SourceBroker):
                 yield MirrorPlanItem(kind=kind, name=name)
 
     async def copy_topology(self, queues: Sequence[SourceQueue]) -> list[str]:
+        """Imports the definitions again if they or the selected queues have changed."""
         names = self._imported_names(queues)
         now = asyncio.get_running_loop().time()
         if self._imported is None or names != self._imported[1] or now >= self._compare_at:
@@ -247,13 +251,14 @@ class _AmqpReader(QueueReader):
         self._count_request = m.QueueDeclare(queue=name, passive=True)
         self._has_unique_ids = has_unique_ids
         self._early: deque[PartialMessage] = deque()  # These arrived during `is_empty`.
-        self._unanswered_counts = 0
-        self._count_at = 0.0
+        self._unanswered_counts = 0  # passive declarations in flight
+        self._count_at = 0.0  # when to send the next one
 
     async def take(self, wait_s: float) -> TakenMessage | None:
         while not self._early:
             if (frame := await self._connection.receive(wait_s)) is None:
-                self.waiting = 0 if wait_s else self.waiting
+                if wait_s:  # Nothing has arrived during a real wait, so the count is outdated.
+                    self.waiting = 0
                 return None
             self._handle_frame(frame)
         self.waiting = max(0, self.waiting - 1)
@@ -313,7 +318,8 @@ def _taken(message: PartialMessage, has_unique_ids: bool) -> TakenMessage:
             if not values[BasicProperty.HEADERS]:
                 del values[BasicProperty.HEADERS]
         envelope = open_envelope(
-            bytes(6) + address + bytes(1),  # as in basic.publish
+            # The payload of a basic.publish: its ids and a reserved field, the address, and flags.
+            bytes(6) + address + bytes(1),
             join_properties(values),
             user=values.get(BasicProperty.USER_ID, b"").decode(errors="replace"),
             reply_address=lambda: None,

@@ -88,6 +88,7 @@ class _Drains:
         """Returns when a planned promotion finds all queues empty."""
         broker = self._broker
         run = self._broker.run
+        # `run.whole` is the status of the mirror as a whole, beside that of each queue.
         while True:
             try:
                 queues = await broker.queues()

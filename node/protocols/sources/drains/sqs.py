@@ -1,4 +1,7 @@
-"""Drains Amazon SQS, or a service with its JSON protocol.
+"""Drains Amazon SQS, or a service with its JSON protocol. model.py defines the interfaces.
+
+A received message stays hidden at the source while its visibility timeout is renewed. It is deleted
+there once it is stored here, or made visible again when the reader ends.
 
 Of botocore it uses only the signer. A client of boto3 would block a thread for each long poll, and
 would take settings from the node's environment, its files and the instance metadata.
@@ -161,7 +164,7 @@ class _Sqs(SourceBroker):
         async with http_session(self.tls) as session:
             attributes = await self.attributes(session, name)
         copied = {key: value for key, value in attributes.items() if key in _COPIED and value}
-        # The ARNs in the attributes have the source's account.
+        # The ARNs in the attributes have the source's account: arn:aws:sqs:REGION:ACCOUNT:NAME.
         account = attributes.get("QueueArn", "").rpartition(":")[0].rpartition(":")[2]
         resolver = QueueResolver(self.api, account=account, region=self._region)
         try:
@@ -171,6 +174,7 @@ class _Sqs(SourceBroker):
                     await self.create(target, (name, *dependents))
                 else:
                     del copied["RedrivePolicy"]
+            # The SQS listener's own CreateQueue translates the attributes, with a blank request.
             request = SqsRequest("POST", "/", "", "", "", b"", "")
             call = SqsCall(request, {"QueueName": name, "Attributes": copied}, context)
             await QueueAdministration(resolver).create_queue(call)
@@ -210,12 +214,14 @@ class _SqsReader(QueueReader):
         self._name = local_queue.queue.name
         self._url = url
         self._window = window
-        self._received: deque[dict[str, Any]] = deque()
-        self._held: list[str] = []  # receipt handles
+        self._received: deque[dict[str, Any]] = deque()  # not yet returned by `take`
+        self._held: list[str] = []  # the receipt handles of all messages that are not yet deleted
         self._now = asyncio.get_running_loop().time
+        # When the visibility timeout was last set, and when `waiting` was last read.
         self._hidden_at = self._counted_at = self._now()
 
     async def take(self, wait_s: float) -> TakenMessage | None:
+        # A drain waits only when it holds nothing, so only then are more messages received.
         if wait_s and not self._received:
             await self._receive(min(int(wait_s), WAIT_S_MAX))
         if not self._received:
@@ -293,6 +299,7 @@ def _taken(received: dict[str, Any], local_queue: SqsQueue, now_ms: int) -> Take
         message, _ = parse_message(entry)
     except SqsError as error:
         return TakenMessage(receipt, blocker=f"it is invalid here: {error.message}")
+    # A message keeps its id if that is a UUID, and otherwise gets the id's digest.
     digest = hashlib.blake2b(message_id.encode(), digest_size=UUID_BYTES)
     message.message_id = digest.digest()
     with suppress(ValueError):
@@ -302,6 +309,7 @@ def _taken(received: dict[str, Any], local_queue: SqsQueue, now_ms: int) -> Take
     sent_at_ms = int(system.get("SentTimestamp", 0))
     record = to_record(message, sent_at_ms=sent_at_ms, is_fifo=is_fifo)
     record.dedup_id = digest.hexdigest()
+    # A FIFO producer that moves here may repeat a recent send, which must still be recognized.
     may_be_repeated = is_fifo and now_ms - sent_at_ms < DEDUPLICATION_WINDOW_MS
     history = SourceHistory(
         dedup_id=fifo_dedup_id(message, local_queue) if may_be_repeated else "",

@@ -2,6 +2,9 @@
 
 `KafkaCopier` polls the source's metadata and group offsets. It gives each partition a
 `PartitionCopy`, which stores records, and assigns it to a `Fetcher` at the partition's leader.
+
+A *problem* says why something is not copied, and a *notice* what a copy lacks. Both are shown by
+subject, where "" is the whole mirror. `MirrorRun.is_draining` means that a promotion is waiting.
 """
 
 from __future__ import annotations
@@ -99,7 +102,9 @@ class Fetcher:
 
     async def _fetch(self, ready: list[PartitionCopy]) -> None:
         asked_ms = self._run.context.now_ms()
-        asked: dict[tuple[object, int], tuple[PartitionCopy, int]] = {}  # by name and by id
+        # Each copy and its fetched position, by topic name and also by topic id, because the
+        # version of the response decides which of the two it has.
+        asked: dict[tuple[object, int], tuple[PartitionCopy, int]] = {}
         for copy in ready:
             entry = copy, copy.position or 0
             asked[copy.topic.name, copy.index] = asked[copy.topic.uuid, copy.index] = entry
@@ -125,7 +130,7 @@ class Fetcher:
                 if fetched.records and copy in self._copies:
                     self._copies[copy] = self._copies.pop(copy)  # to the end, for fairness
                     await self._run.spend(len(fetched.records))
-                if copy in self._copies:
+                if copy in self._copies:  # It may have been reassigned during any wait.
                     await copy.receive(fetched, position, asked_ms, self._brokers, self._pace)
                 await self._pace.spend(_FETCHED_US)
 
@@ -197,12 +202,13 @@ class KafkaCopier:
         self._groups = GroupSink(run, self.sink)
         self._survey = GroupSurvey(run, brokers, self._groups, self.topics.prefix)
         self._store_tasks: dict[PartitionCopy, asyncio.Task[None]] = {}
+        # By leader and number, since a leader has one fetcher for every PARTITIONS_MAX partitions.
         self._fetchers: dict[tuple[Address, int], tuple[Fetcher, asyncio.Task[None]]] = {}
-        self._missing_since: dict[str, float] = {}
-        self._is_outdated = asyncio.Event()
+        self._missing_since: dict[str, float] = {}  # by the name of a seemingly deleted topic
+        self._is_outdated = asyncio.Event()  # A fetcher sets it to bring the next poll forward.
         self._pace = WorkPace()
         self._queued = QueuedBytes()
-        self._replaces_truncated = False
+        self._replaces_truncated = False  # An operator wants truncated topics copied anew.
 
     async def follow_topics(self) -> None:
         """Continues through failures, so that the partitions keep showing their lag."""
@@ -259,12 +265,14 @@ class KafkaCopier:
         """
         run = self._run
         cluster_id = self.topics.cluster_id
-        rescans, _, known = run.current.position.decode().partition(" ")
-        if known and known != cluster_id:
-            raise SourceError(f"the address leads to the cluster {cluster_id}, not to {known}")
-        if rescans != str(run.row.rescans):
+        stored_rescans, _, stored_cluster_id = run.current.position.decode().partition(" ")
+        if stored_cluster_id and stored_cluster_id != cluster_id:
+            raise SourceError(
+                f"the address leads to the cluster {cluster_id}, not to {stored_cluster_id}"
+            )
+        if stored_rescans != str(run.row.rescans):
             # While the catalog refuses a row, resuming without --replace asks for a rescan too.
-            self._replaces_truncated = bool(rescans) and not self.sink.first_refusal()
+            self._replaces_truncated = bool(stored_rescans) and not self.sink.first_refusal()
             await run.copy_rows([], f"{run.row.rescans} {cluster_id}".encode())
 
     async def _deleted(self, listed: list[SourceTopic], problems: dict[str, str]) -> list[str]:
@@ -352,16 +360,8 @@ class KafkaCopier:
         problems = {f"group {one.name[:200]}": one.problem for one in groups if one.problem}
         if not self.topics.has_all_coordinators:
             problem = problem or "some consumer groups have no coordinator at the source"
-        # A subscription stays unless its group is known to have no offsets in the topic.
         answered = {one.key: one for one in groups if one.key and not one.problem}
-        readers = defaultdict[str, dict[str, SourceGroup | None]](dict)
-        for topic_id, key in self._groups.groups():
-            is_unknown = key not in answered and (problem or problems)
-            if is_unknown or (topic_id, 0) not in self.copies:
-                readers[topic_id][key] = None
-        for key, group in answered.items():
-            for name in group.offsets:
-                readers[topic_ids[name]][key] = group
+        readers = self._readers(answered, topic_ids, is_complete=not (problem or problems))
         await self._groups.put_configs(survey.configs, survey.unread)
         await self._groups.put_groups(
             [(topic_id, key) for topic_id, keys in readers.items() for key in keys],
@@ -382,6 +382,29 @@ class KafkaCopier:
         notices = {f"group {name[:200]}": "; ".join(one) for name, one in survey.omissions.items()}
         self.group_notes.show(problems | ({"": problem} if problem else {}), notices)
         return [group for group in groups if group.offsets]
+
+    def _readers(
+        self,
+        answered: Mapping[str, SourceGroup],
+        topic_ids: Mapping[str, str],
+        *,
+        is_complete: bool,
+    ) -> defaultdict[str, dict[str, SourceGroup | None]]:
+        """Returns the groups that need a subscription, by topic id and escaped name.
+
+        `answered` has the groups that were read, which are all if `is_complete`. A subscription
+        stays, with None for its group, unless that is known to have no offsets in the topic.
+        """
+        readers = defaultdict[str, dict[str, SourceGroup | None]](dict)
+        for topic_id, key in self._groups.groups():
+            is_unknown = key not in answered and not is_complete
+            is_topic_copied = (topic_id, 0) in self.copies
+            if is_unknown or not is_topic_copied:
+                readers[topic_id][key] = None
+        for key, group in answered.items():
+            for name in group.offsets:
+                readers[topic_ids[name]][key] = group
+        return readers
 
 
 def _named(subject: str, text: str) -> str:

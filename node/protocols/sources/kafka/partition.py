@@ -58,7 +58,7 @@ class _LagEstimator:
 
     def add_sample(self, end: int, at_ms: int) -> None:
         self._source_end = end
-        if len(self._samples) == _SAMPLES_MAX:
+        if len(self._samples) == _SAMPLES_MAX:  # Every other sample is dropped.
             self._samples = deque(list(self._samples)[::2])
         if self._samples and self._samples[-1][0] == end:
             self._samples.pop()
@@ -124,12 +124,12 @@ class PartitionCopy:
         self.progress = Progress(f"{self.topic.local_name}:{self.index}", is_copying=True)
         self.position: int | None = None
         self.note = _Note()
-        self.awaits_transaction = False
-        self.was_truncated: bool | None = None  # before this run
+        self.awaits_transaction = False  # An open transaction at the source holds back the rest.
+        self.was_truncated: bool | None = None  # before this run; None until the note is read
         self.changed: Callable[[], object] = lambda: None
-        self._writes: deque[_Write] = deque()
+        self._writes: deque[_Write] = deque()  # The first stays here while it is being stored.
         self._has_writes = asyncio.Event()
-        self._first_offset = 0
+        self._first_offset = 0  # where the copy begins once `_writes` are stored
         self._lag = _LagEstimator()
         self._retry = _Retry()
         self.progress.silence_ms = lambda: self.run.context.now_ms() - self._lag.complete_ms
@@ -252,6 +252,7 @@ class PartitionCopy:
             elif fetched.error_code:
                 raise SourceError(f"it cannot be fetched: {code_name(fetched.error_code)}")
             elif (diverging := fetched.diverging_epoch) and diverging.end_offset >= 0:
+                # The source's log does not match the noted epoch, and agrees up to `end_offset`.
                 if diverging.end_offset < position:
                     self._stop_as_truncated(position)
                 self.note.epoch = diverging.epoch
