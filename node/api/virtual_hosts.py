@@ -40,8 +40,8 @@ class VirtualHostApi:
 
     _router: PartitionRouter
     _objects: CatalogObjects
-    _spread: Callable[[], Awaitable[None]]
-    _count_connections: Callable[[str], Awaitable[int]]
+    _spread: Callable[[], Awaitable[None]]  # waits for other nodes to see a change of the catalog
+    _count_connections: Callable[[str], Awaitable[int]]  # of AMQP in a namespace, on all nodes
     _admission: Admission
 
     def __post_init__(self) -> None:
@@ -105,15 +105,16 @@ class VirtualHostApi:
                 return [host_of(row)]
             if await self._is_in_use(wanted.namespace):
                 return [wanted]
-        if not is_fresh:
+        if not is_fresh:  # An outdated catalog cannot prove that the namespace does not exist.
             raise not_known(f"namespace {wanted.namespace}")
         return []
 
     def _visibility(self, context: RequestContext) -> Callable[[str], bool]:
+        """Returns a test of whether the caller may see the settings of a namespace."""
         rules = self._admission.authorizer.rules_of(context.principal)
-        own = {namespace_of(rule.topic) for rule in rules if not rule.is_deny}
-        sees_all = context.may_list(None) or "*" in own
-        return lambda namespace: sees_all or namespace in own
+        granted_namespaces = {namespace_of(rule.topic) for rule in rules if not rule.is_deny}
+        sees_all = context.may_list(None) or "*" in granted_namespaces
+        return lambda namespace: sees_all or namespace in granted_namespaces
 
     async def _is_in_use(self, namespace: str) -> bool:
         catalog = self._catalog
@@ -125,7 +126,8 @@ class VirtualHostApi:
         return catalog.count_queues_in(namespace) > 0
 
     def _namespaces_of_rows(self) -> Iterator[str]:
-        """Copies each table, which may change while the caller pauses."""
+        """Yields the namespace of each exchange, grant and policy. It copies each table, which may
+        change while the caller pauses."""
         catalog = self._catalog
         yield from (row.namespace for row in list(catalog.exchanges.values()))
         yield from (namespace_of(rule.topic) for rule in list(catalog.acls) if not rule.is_deny)

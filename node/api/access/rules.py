@@ -1,6 +1,10 @@
 """Defines how a call states the permissions that its request needs.
 
 Each API call lists its rules, and Admission checks the permissions that they return.
+
+A permission can have *effects*: other permissions that the request amounts to. The caller need not
+hold them, but a deny entry on one refuses the request. For example, a backup needs `admin` on the
+cluster, and amounts to `consume` on every topic.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from quorumq.v1 import messaging_pb2 as pb
 # A rule returns the permissions that a request needs, or raises RequestRefused to deny it.
 Rule = Callable[[Any, RequestContext], Iterable[Permission]]
 
-_OWNER_PREFIX = re.compile(r"~[0-9a-f]{24}~")
+_OWNER_PREFIX = re.compile(r"~[0-9a-f]{24}~")  # of a session id; see `own_session`
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +41,8 @@ class AccessRule:
     subscription_field: str | None = None
     # An empty field normally means every topic. If it is optional, it means none.
     is_optional: bool = False
-    via_subscription: bool = False  # See Permission.
-    is_for_sending: bool = False  # See Permission.
+    via_subscription: bool = False  # A right on any subscription of the topic suffices.
+    is_for_sending: bool = False  # The request sends to the topic, which may be a reply queue.
     # The `effects` of the permission are these actions on the same resource, or on every topic.
     amounts_to: tuple[Action, ...] = ()
 
@@ -83,7 +87,14 @@ def on_cluster(action: Action, *on_every_topic: Action) -> Permission:
 def admin_or(*actions: Action) -> Rule:
     """Returns a rule that requires `admin` on the cluster, or one of these actions on it."""
     rights = [Permission(action) for action in actions]
-    return lambda _, context: [next(filter(context.has, rights), Permission(Action.ADMIN))]
+
+    def rule(_request: object, context: RequestContext) -> list[Permission]:
+        for right in rights:
+            if context.has(right):
+                return [right]
+        return [Permission(Action.ADMIN)]
+
+    return rule
 
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
@@ -120,19 +131,28 @@ def missing_right(context: RequestContext, permission: Permission) -> RequestRef
         on_exchange_alone = replace(permission, exchange=None)
         if not context.has(on_exchange_alone):
             permission = on_exchange_alone
+    return denied(text + _denial_cause(context, permission))
+
+
+def _denial_cause(context: RequestContext, permission: Permission) -> str:
+    """Returns the clause that blames a deny entry, or "" if the caller is not to learn of one.
+
+    A deny entry on a topic also covers the queues to which its messages are routed.
+    `without_routes` decides as if it did not.
+    """
     if not context.is_denied(permission):
-        return denied(text)
+        return ""
     authorizer = context.authorizer
     if authorizer is not None and authorizer.denies_routed(context.principal, permission):
-        # To a caller that lacks the right anyway, a route would reveal that the name exists.
         if authorizer.without_routes.allows(context.principal, permission):
-            return denied(
-                f"{text}, because of a deny entry on messages that are or were routed to it"
+            return (
+                ", because of a deny entry on messages that are or were routed to it"
                 " or dead-lettered there; a grant of 'consume' on its exact name exempts it"
             )
+        # To a caller that lacks the right anyway, a route would reveal that the name exists.
         if not authorizer.without_routes.denies(context.principal, permission):
-            return denied(text)
-    return denied(f"{text}, because of a deny entry")
+            return ""
+    return ", because of a deny entry"
 
 
 def require(context: RequestContext, permissions: Iterable[Permission]) -> None:
@@ -152,6 +172,7 @@ def receipt_rule(request: Message, context: RequestContext) -> Iterator[Permissi
 
 
 def _locate(message: Message, path: str) -> tuple[Message, str]:
+    """Returns the innermost message of a dotted path, and the name of the field in it."""
     *parents, field = path.split(".")
     for parent in parents:
         message = getattr(message, parent)

@@ -3,6 +3,9 @@
 They read the groups' saved records, so any node answers without the coordinator, and an
 idle group is not loaded. A caller sees the topics on which it may describe the group's
 subscription, and the members that read those topics.
+
+A group's record in the catalog may be only a summary. The full record, with the members, is then in
+an internal partition, from which `groups.records` reads it.
 """
 
 from __future__ import annotations
@@ -45,32 +48,43 @@ class AdminConsumerGroups:
         after = paging.after_of(request.page_token)
         await self.access.fresh(Deadline(FRESH_S))
         keys = stored_keys(self.access.catalog)
-        wanted = request.name_contains.lower()
+        later_keys = keys[bisect_right(keys, after or "") :]
+        search_text = request.name_contains.lower()
         response = pb.ListConsumerGroupsResponse()
-        async for key in PacedItems(keys[bisect_right(keys, after or "") :], _GROUPS_PER_TURN):
-            # Most names follow from their keys, which saves decoding the records that differ.
-            if wanted and wanted not in (unescape(key) or wanted).lower():
-                continue
-            visible = self._visible(key, call)
-            if visible is None:
-                continue
-            _, info = visible
-            if wanted not in info.name.lower():
+        async for key in PacedItems(later_keys, _GROUPS_PER_TURN):
+            info = self._matching(key, search_text, call)
+            if info is None:
                 continue
             if len(response.groups) == size:
                 response.next_page_token = paging.token_of(response.groups[-1].subscription)
                 break
             response.groups.append(info)
-        # The catalog's record may lack the members, so the page is completed from the full records.
-        listed = [group.subscription for group in response.groups]
-        records = await self.groups.records(listed, Deadline.of(call))
+        await self._update_from_full_records(response, call)
+        if request.with_lag and response.groups:
+            await self._add_lag(response, call)
+        return response
+
+    def _matching(self, key: str, search_text: str, call: Call) -> pb.ConsumerGroupInfo | None:
+        """Returns the caller's view of a group, if it is visible and its name contains the text."""
+        # Most names follow from their keys, which saves decoding the records that do not match.
+        name = unescape(key) if search_text else None
+        if name and search_text not in name.lower():
+            return None
+        visible = self._visible(key, call)
+        if visible is None:
+            return None
+        _, info = visible
+        return info if search_text in info.name.lower() else None
+
+    async def _update_from_full_records(
+        self, response: pb.ListConsumerGroupsResponse, call: Call
+    ) -> None:
+        keys = [group.subscription for group in response.groups]
+        records = await self.groups.records(keys, Deadline.of(call))
         async for group in PacedItems(response.groups, _GROUPS_PER_TURN):
             if visible := self._visible(group.subscription, call, records.get(group.subscription)):
                 _, info = visible
                 group.CopyFrom(info)
-        if request.with_lag and response.groups:
-            await self._add_lag(response, call)
-        return response
 
     async def describe_group(
         self, request: pb.DescribeConsumerGroupRequest, call: Call
@@ -122,7 +136,8 @@ class AdminConsumerGroups:
             generation=max(0, record.generation),
             topics=topics,
         )
-        if record.members or not has_members(record):
+        omits_members = not record.members and has_members(record)
+        if not omits_members:
             info.member_count = len(_members(record, info))
         return record, info
 
@@ -131,8 +146,8 @@ class AdminConsumerGroups:
         if (topic := self.access.catalog.topic_by_name(name)) is None:
             return False
         row = self.access.catalog.subscription_by_name(topic.number, key)
-        is_shared = GroupType(record.type) is GroupType.SHARE
-        return row is not None and (row.kind is SubscriptionKind.QUEUE) == is_shared
+        is_share_group = GroupType(record.type) is GroupType.SHARE
+        return row is not None and (row.kind is SubscriptionKind.QUEUE) == is_share_group
 
     async def _add_lag(self, response: pb.ListConsumerGroupsResponse, call: Call) -> None:
         """Takes the lag from the shared sample, because a page can span thousands of partitions."""
@@ -143,9 +158,9 @@ class AdminConsumerGroups:
             return  # The groups are worth listing without their lag.
         lags = {(one.topic, one.name): _lag(one) for one in sampled if not one.is_partial}
         for group in response.groups:
-            places = [(topic, group.subscription) for topic in group.topics]
-            if all(place in lags for place in places):
-                group.lag_records = sum(lags[place] for place in places)
+            subscriptions = [(topic, group.subscription) for topic in group.topics]
+            if all(names in lags for names in subscriptions):
+                group.lag_records = sum(lags[names] for names in subscriptions)
 
 
 def _lag(figures: pb.SubscriptionPartition | pb.SubscriptionStatistics) -> int:
@@ -156,7 +171,7 @@ def _lag(figures: pb.SubscriptionPartition | pb.SubscriptionStatistics) -> int:
 def _state(record: GroupRecord) -> GroupState:
     if not has_members(record):
         return GroupState.EMPTY
-    if record.has_members:  # The partition that has them did not answer.
+    if record.has_members:  # Only a summary has this flag, so the full record could not be read.
         return GroupState.UNKNOWN
     if record.state:
         return GroupState(record.state)
@@ -164,6 +179,7 @@ def _state(record: GroupRecord) -> GroupState:
 
 
 def _members(record: GroupRecord, info: pb.ConsumerGroupInfo) -> list[GroupMemberRecord]:
+    """Returns the members that read a topic that the caller may see, or no topic at all."""
     visible = set(info.topics)
     return [one for one in record.members if not one.topics or not visible.isdisjoint(one.topics)]
 

@@ -1,4 +1,7 @@
-"""Implements SummarizeDeadLetters, which counts dead letters by reason and origin."""
+"""Implements SummarizeDeadLetters, which counts dead letters by reason and origin.
+
+Only the *pending* records of a dead-letter topic count: those neither redriven nor settled.
+"""
 
 from __future__ import annotations
 
@@ -78,17 +81,21 @@ class _Tally:
         self._groups: dict[tuple[str, str, str], pb.DeadLetterGroup] = {}
 
     def add(self, group: pb.DeadLetterGroup) -> None:
-        total = self._groups.setdefault(
-            (group.source_topic, group.source_subscription, group.reason), group
-        )
-        if total is not group:
-            total.record_count += group.record_count
-            total.first_at_ms = min(total.first_at_ms, group.first_at_ms)
-            total.last_at_ms = max(total.last_at_ms, group.last_at_ms)
-            if (room := EXAMPLES_MAX - len(total.examples)) > 0:
-                total.examples.extend(group.examples[:room])
+        """Adds a group that a leader has counted."""
+        key = group.source_topic, group.source_subscription, group.reason
+        total = self._groups.get(key)
+        if total is None:
+            self._groups[key] = group
+            return
+        total.record_count += group.record_count
+        total.first_at_ms = min(total.first_at_ms, group.first_at_ms)
+        total.last_at_ms = max(total.last_at_ms, group.last_at_ms)
+        room = EXAMPLES_MAX - len(total.examples)
+        if room > 0:
+            total.examples.extend(group.examples[:room])
 
     def add_record(self, partition: int, offset: int, letter: Letter | None) -> None:
+        """Counts a pending record. `letter` is None if the record is not a dead letter."""
         if letter is None:
             self.response.other_records += 1
             return
@@ -125,42 +132,48 @@ async def _scan(
         raise topic_deleted()
     pending = PendingLetters(catalog, local)
     recognizer = LetterRecognizer(catalog, topic, local)
-    first = store.machine.live_offset(pending.next_candidate(request.position))
-    position = first
-    records = 0
-    size = 0
+    first_offset = store.machine.live_offset(pending.next_candidate(request.position))
+    position = first_offset
+    scanned_records = 0
+    scanned_bytes = 0
     fetcher = Fetcher()
+    # With `bytes_max=0`, each read returns a single batch.
     while batches := await fetcher.read(store.read, position, bytes_max=0):
         row = batches[0].row
         bodies = records_of(batches[0].batch)
-        size += BATCH_COST_BYTES
+        scanned_bytes += BATCH_COST_BYTES
+        # The scan can begin and end within a batch, and removed records leave gaps in it.
         begin = max(store.machine.live_offset(position), row.base_offset)
-        position = min(row.next_offset, begin + request.records_max - records)
-        wanted = set(offsets_of(begin, pending.among(begin, position - begin)))
-        for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
+        records_left = request.records_max - scanned_records
+        end = min(row.next_offset, begin + records_left)
+        pending_offsets = set(offsets_of(begin, pending.among(begin, end - begin)))
+        stored_offsets = offsets_of(begin, store.machine.stored_bits(begin, end - begin))
+        for offset in stored_offsets:
             body = bodies[offset - row.base_offset]
-            records += 1
-            size += len(body)
-            if offset in wanted:
+            scanned_records += 1
+            scanned_bytes += len(body)
+            if offset in pending_offsets:
                 letter = None
-                if may_be_letter(body):
+                if may_be_letter(body):  # This test is cheaper than decoding the record.
                     letter = recognizer.letter_of(records_pb2.Record.FromString(body), row)
                 tally.add_record(local.partition, offset, letter)
                 if letter is not None and request.lists_letters:
                     tally.response.letters.append(_listed(local.partition, offset, letter))
-            if records % RECORDS_PER_TURN == 0:
+            if scanned_records % RECORDS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        if records >= request.records_max or size >= request.bytes_max or not deadline.left_s():
+        position = end
+        is_page_full = scanned_records >= request.records_max or scanned_bytes >= request.bytes_max
+        if is_page_full or not deadline.left_s():
             break
         await asyncio.sleep(0)
     scanned = pb.ScannedRange(
         partition=local.partition,
-        first_offset=first,
+        first_offset=first_offset,
         end_offset=position,
-        scanned_records=records,
+        scanned_records=scanned_records,
         remaining_records=store.machine.count_records(position),
     )
-    return own.ScanResponse(range=scanned, scanned_bytes=size, summary=tally.finish())
+    return own.ScanResponse(range=scanned, scanned_bytes=scanned_bytes, summary=tally.finish())
 
 
 def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:

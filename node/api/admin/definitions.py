@@ -44,7 +44,9 @@ class TopicDefinitions:
 
         def amend(command: t.CreateTopic) -> t.CreateTopic:
             if request.assignments:
-                placed = self.placement.completed(request.assignments, command.replication_factor)
+                placed = self.placement.replica_sets_for(
+                    request.assignments, command.replication_factor
+                )
                 assignment = tuple(n for nodes in placed for n in nodes)
                 command = replace(command, assignment=assignment, is_shared=False)
             return replace(command, settings=_settings(command.settings, configs))

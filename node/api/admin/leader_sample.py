@@ -2,6 +2,9 @@
 
 The result has this node's *share* of each topic, and cluster_sample.py merges the shares of all
 nodes. Sampling reads applied state and wakes no Raft group.
+
+A shared topic is *parked* while its state is only on disk. It is sampled without being loaded.
+A subscription's *owners* identify its consumers, so that the merge can count each one once.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 # A place is one subscription in one partition. Topics beyond the limit report no subscriptions.
 PLACES_MAX = 50_000
-_SUM_US = 5
+_SUM_US = 5  # the estimated work of adding up one subscription, for WorkPace
 _FETCHING_S = 0.5  # A sample waits this long for the remote store in all.
 
 _GROUPS_PER_TURN = 50
@@ -50,9 +53,9 @@ class LeaderSampler:
         self._cluster = cluster
         self._router = instances.router
         self._instances = instances
-        self._places = 0
+        self._places = 0  # sampled so far; see PLACES_MAX
         self._pace = WorkPace()
-        self._fetching: Deadline | None = None
+        self._fetch_deadline: Deadline | None = None  # It starts with the first remote fetch.
 
     async def take(self) -> own.LeaderSample:
         return await self.take_of(await self._instances.select_topics())
@@ -60,42 +63,47 @@ class LeaderSampler:
     async def take_of(self, topics: Sequence[Topic]) -> own.LeaderSample:
         sample = own.LeaderSample()
         led_here = partial(self._router.led_here, loads=False)
-        within = Deadline(READING_S)
+        parked_deadline = Deadline(READING_S)
         await _add_group_members(self._router, sample, topics)
         for topic in topics:
             await self._pace.spend(READ_US)
-            if led := [local for local in map(led_here, topic.group_ids) if local]:
-                await self._add_loaded(sample.topics.add(number=topic.number), topic, led)
+            leaders = [local for local in map(led_here, topic.group_ids) if local]
+            if leaders:
+                await self._add_loaded(sample.topics.add(number=topic.number), topic, leaders)
                 await self._pace.count_item(len(topics))
             elif topic.is_shared and not topic.is_hidden:
                 host = self._router.instances.host(topic.group_ids[0])
-                reading = await self._instances.read_parked(topic, within, self._pace)
+                reading = await self._instances.read_parked(topic, parked_deadline, self._pace)
                 if host is not None and reading is not None:
                     await self._add(sample.topics.add(number=topic.number), topic, host, reading)
         return sample
 
     async def _add_loaded(
-        self, share: own.TopicShare, topic: Topic, led: Sequence[LocalReplica]
+        self, share: own.TopicShare, topic: Topic, leaders: Sequence[LocalReplica]
     ) -> None:
-        rows = monitored_subscriptions(self._router.catalog, topic)
-        if self._places + len(led) * len(rows) > PLACES_MAX:
-            rows = []
-        self._places += len(led) * len(rows)
-        for local in led:
-            if rows and local.store.remote is not None:
+        """Adds the partitions of a topic that are in memory and led by this node."""
+        subscriptions = monitored_subscriptions(self._router.catalog, topic)
+        if self._places + len(leaders) * len(subscriptions) > PLACES_MAX:
+            subscriptions = []
+        self._places += len(leaders) * len(subscriptions)
+        for local in leaders:
+            if subscriptions and local.store.remote is not None:
                 await self._fetch_starts(local)
             # The leadership may have moved while the event loop ran.
             if self._router.led_here(local.group_id, loads=False) is not None:
-                steps = read_partition(self._router.catalog, topic, local, rows, scans=True)
+                steps = read_partition(
+                    self._router.catalog, topic, local, subscriptions, scans=True
+                )
                 await self._add(share, topic, local, await self._pace.run(steps))
 
     async def _fetch_starts(self, local: LocalReplica) -> None:
         """Fetches the offloaded rows that show where the queues began. Without them, none of the
         partition's records counts as settled."""
-        self._fetching = self._fetching or Deadline(_FETCHING_S)
+        self._fetch_deadline = self._fetch_deadline or Deadline(_FETCHING_S)
         with suppress(CorruptRow):
+            # The constructor of PendingLetters reads those rows. Its result is not needed.
             reading = Fetcher().read(PendingLetters, self._router.catalog, local)
-            await wait_at_most(self._fetching.left_s(), reading)
+            await wait_at_most(self._fetch_deadline.left_s(), reading)
         await self._pace.spend(READ_US)
 
     async def _add(
@@ -129,7 +137,7 @@ def _add_subscription(
     sums: pb.SubscriptionStatistics, reading: SubscriptionReading, now_ms: int
 ) -> None:
     sums.consumers = max(sums.consumers, reading.consumers or 0)
-    sums.polled_partitions += reading.is_polled
+    sums.polled_partitions += int(reading.is_polled)
     sums.given_up_records += reading.given_up_records
     sums.retention_dropped_records += reading.progress.retention_dropped_records
     sums.expired_records += reading.progress.ttl_dropped_records
@@ -146,6 +154,7 @@ def _add_subscription(
 
 
 def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:
+    """Adds the totals of the records that have entered a subscription, and of how they left it."""
     sums.received_records += balance.received
     sums.acknowledged_records += balance.acknowledged
     if balance.wait_reason:
@@ -165,12 +174,16 @@ async def _add_group_members(
     have no partitions, so they contribute nothing but owners."""
     if (internal := router.catalog.internal_topic(GROUPS_TOPIC)) is None:
         return
-    numbers = {topic.name: topic.number for topic in topics}
-    shares: dict[str, own.TopicShare] = {}
+    topic_numbers = {topic.name: topic.number for topic in topics}
+    shares: dict[str, own.TopicShare] = {}  # by topic name
     for local in filter(None, map(router.led_here, internal.group_ids)):
-        async for key, readers in PacedItems(local_readers(local), _GROUPS_PER_TURN):
-            for name in filter(numbers.__contains__, readers):
-                if (row := router.catalog.subscription_by_name(numbers[name], key)) is not None:
-                    if name not in shares:
-                        shares[name] = sample.topics.add(number=numbers[name])
-                    shares[name].subscriptions.add(number=row.number, owners=readers[name])
+        async for group_key, members_by_topic in PacedItems(local_readers(local), _GROUPS_PER_TURN):
+            for name, members in members_by_topic.items():
+                if name not in topic_numbers:
+                    continue
+                subscription = router.catalog.subscription_by_name(topic_numbers[name], group_key)
+                if subscription is None:
+                    continue
+                if name not in shares:
+                    shares[name] = sample.topics.add(number=topic_numbers[name])
+                shares[name].subscriptions.add(number=subscription.number, owners=members)

@@ -17,13 +17,19 @@ from node.store.metadata.topics.names import unescape
 from quorumq.v1 import admin_pb2 as pb
 
 _NAMESPACES_MAX = 64  # With more namespaces, one scan of all names replaces a lookup in each.
+# A subscription's key in a page is its topic's name, this separator, and its own name. The
+# separator sorts before every character of a name, so the keys are in the order of the topics.
+_SEPARATOR = "\0"
+
+_ListedSubscription = tuple[Topic, Subscription]
 
 
 class AdminListings:
     """Lists the topics and subscriptions that the caller may describe.
 
-    A listing scans the catalog by name to fill a page. If the request has an `order`, Ranking then
-    replaces that page with the highest entries.
+    A listing scans the catalog by name, and passes each row to a `select` function, which yields
+    the (key, item) pairs that belong in the page. If the request has an `order`, such as by size,
+    Ranking then replaces that page with the highest entries. A ranked list has only one page.
     """
 
     def __init__(self, access: CatalogAccess, ranking: Ranking) -> None:
@@ -46,9 +52,11 @@ class AdminListings:
         page = Page[Topic](catalog, size_by_name(request), request.page_token)
 
         def is_wanted(name: str) -> bool:
-            its_namespace, _, short = name.partition("/")
-            matches = namespace in (None, its_namespace) and short.startswith(prefix)
-            return matches and (not text or text in searched_name(name)) and call.may_list(name)
+            its_namespace, _, short_name = name.partition("/")
+            if namespace not in (None, its_namespace) or not short_name.startswith(prefix):
+                return False
+            has_text = not text or text in searched_name(name)
+            return has_text and call.may_list(name)
 
         def select(name: str) -> Iterator[tuple[str, Topic]]:
             topic = catalog.topic_by_name(name) if is_wanted(name) else None
@@ -91,36 +99,38 @@ class AdminListings:
         catalog = self._catalog
         deadline = Deadline.of(call)
         text = request.name_contains.lower()
-        first = await self._access.topic(request.topic, None, deadline) if request.topic else None
-        if first is None:
+        only_topic = None
+        if request.topic:
+            only_topic = await self._access.topic(request.topic, None, deadline)
+        else:
             await self._access.fresh(deadline)
-        page = Page[tuple[Topic, Subscription]](catalog, size_by_name(request), request.page_token)
+        page = Page[_ListedSubscription](catalog, size_by_name(request), request.page_token)
+        # The previous page may have ended within a topic, and the scan resumes after that topic.
+        resumed_name = page.after.partition(_SEPARATOR)[0]
+        first_topic = only_topic or catalog.topic_by_name(resumed_name)
 
-        def wanted(
+        def matching(
             topic: Topic, rows: Iterable[Subscription]
-        ) -> Iterator[tuple[str, tuple[Topic, Subscription]]]:
-            has_text = not text or text in searched_name(topic.name)
+        ) -> Iterator[tuple[str, _ListedSubscription]]:
+            topic_has_text = not text or text in searched_name(topic.name)
             for row in rows:
-                matches = has_text or text in (unescape(row.name) or row.name).lower()
-                if matches and not row.is_placeholder and call.may_list(topic.name, row.name):
-                    # The separator sorts before everything that names are made of.
-                    yield f"{topic.name}\0{row.name}", (topic, row)
+                has_text = topic_has_text or text in (unescape(row.name) or row.name).lower()
+                if has_text and not row.is_placeholder and call.may_list(topic.name, row.name):
+                    yield f"{topic.name}{_SEPARATOR}{row.name}", (topic, row)
 
-        def select(rows: SharedRows) -> Iterator[tuple[str, tuple[Topic, Subscription]]]:
+        def select(rows: SharedRows) -> Iterator[tuple[str, _ListedSubscription]]:
             page.count_row()
-            return wanted(rows.topic, rows.subscriptions)
+            return matching(rows.topic, rows.subscriptions)
 
-        def select_ranked(one: Ranked) -> list[tuple[Topic, Subscription]]:
-            topic = catalog.topic_by_name(one.topic)
-            if topic is None or (first is not None and topic.number != first.number):
+        def select_ranked(candidate: Ranked) -> list[_ListedSubscription]:
+            topic = catalog.topic_by_name(candidate.topic)
+            if topic is None or (first_topic is not None and topic.number != first_topic.number):
                 return []
-            row = catalog.subscription_by_name(topic.number, one.subscription)
-            return [item for _, item in wanted(topic, [row] if row else [])]
+            row = catalog.subscription_by_name(topic.number, candidate.subscription)
+            return [item for _, item in matching(topic, [row] if row else [])]
 
-        # The page begins with the requested topic, or the one in which the previous page ended.
-        first = first or catalog.topic_by_name(page.after.partition("\0")[0])
-        if first:
-            page.add(wanted(first, catalog.subscriptions_of(first.number)))
+        if first_topic:
+            page.add(matching(first_topic, catalog.subscriptions_of(first_topic.number)))
         if not request.topic:
             await page.fill(scan_topics(catalog, "", page.start), select)
         chosen, token = page.result()

@@ -3,6 +3,9 @@
 Such an entry has the resource `mqtt-topic:NAMESPACE/FILTER` or `redis-channel:NAMESPACE/PATTERN`,
 where a pattern is a name, or a prefix and `*`. Both may contain the variable `${user}`, and a
 filter also `${client_id}`.
+
+A `Channel` is what a client publishes or subscribes to in either protocol, and may have wildcards.
+An entry *covers* a channel if it matches every name that the channel matches.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ _VARIABLE = re.compile(r"\$\{(?:user|client_id)\}")
 # the `$` topics, which wildcards do not match.
 _UNFIT_VALUE = re.compile(r"\A\Z|\A\$|[/+#]")
 
+_Entry = tuple[str, AclRule]  # the filter or pattern, with its variables, and its rule
+
 
 def parts_of(resource: str) -> tuple[str, str, str]:
     """Returns the prefix, the namespace, and the filter or pattern."""
@@ -44,13 +49,22 @@ def resource_fault(resource: str) -> str:
     prefix, namespace, pattern = parts_of(resource)
     if not (is_short_name(namespace) and pattern):
         return f"must have the form {prefix}NAMESPACE/PATTERN"
-    plain = _VARIABLE.sub("x", pattern)
-    if prefix != MQTT_TOPIC_PREFIX:
-        if "${" in plain or _CLIENT_ID in pattern:
-            return f"the only variable of a channel is {_USER}"
-        if len(pattern.encode()) > CHANNEL_BYTES_MAX or "*" in pattern[:-1]:
-            return f"a channel has at most {CHANNEL_BYTES_MAX} bytes, and * only at its end"
-        return ""
+    if prefix == MQTT_TOPIC_PREFIX:
+        return _mqtt_filter_fault(pattern)
+    return _redis_pattern_fault(pattern)
+
+
+def _redis_pattern_fault(pattern: str) -> str:
+    has_unknown_variable = "${" in _VARIABLE.sub("x", pattern)
+    if has_unknown_variable or _CLIENT_ID in pattern:
+        return f"the only variable of a channel is {_USER}"
+    if len(pattern.encode()) > CHANNEL_BYTES_MAX or "*" in pattern[:-1]:
+        return f"a channel has at most {CHANNEL_BYTES_MAX} bytes, and * only at its end"
+    return ""
+
+
+def _mqtt_filter_fault(pattern: str) -> str:
+    plain = _VARIABLE.sub("x", pattern)  # the filter with a sample value for each known variable
     if "${" in plain:
         return f"the variables of a topic filter are {_USER} and {_CLIENT_ID}"
     if pattern.startswith(SHARE_PREFIX):
@@ -64,10 +78,13 @@ class ChannelRules:
     """Holds either the allowing or the denying entries of one principal."""
 
     def __init__(self, rules: Iterable[AclRule]) -> None:
-        self._on_namespaces: dict[str, list[AclRule]] = {}  # by resource, the cluster included
-        self._on_filters: dict[str, FilterTrie[AclRule, tuple[str, AclRule]]] = {}  # by namespace
-        self._denied_filters: dict[str, list[tuple[str, AclRule]]] = {}  # by namespace
-        self._on_channels: dict[str, list[tuple[str, AclRule]]] = {}  # by namespace
+        # The entries on the cluster (""), on all topics or on a whole namespace, by resource.
+        self._on_namespaces: dict[str, list[AclRule]] = {}
+        # The other indexes are by namespace. A trie has `+` for each level with a variable, so it
+        # finds candidates for any user.
+        self._on_filters: dict[str, FilterTrie[AclRule, _Entry]] = {}  # MQTT
+        self._denied_filters: dict[str, list[_Entry]] = {}  # the deny entries among those
+        self._on_channels: dict[str, list[_Entry]] = {}  # Redis
         for rule in rules:
             if rule.is_on_channels:
                 self._add(rule)
@@ -106,13 +123,14 @@ class ChannelRules:
             yield from self._covering_topic(channel, user)
             return
         name = channel.name
-        if channel.is_glob:
+        if channel.is_glob:  # All of its matches begin with the text before the first wildcard.
             name = literal_start(name.encode("latin-1")).decode("latin-1")
         for pattern, rule in self._on_channels.get(channel.namespace, ()):
             is_prefix = pattern.endswith("*")
             text = pattern[:-1] if is_prefix else pattern
             if _USER in text:
                 text = text.replace(_USER, _as_latin(user))
+            # An exact entry covers a glob only if the glob is entirely literal.
             matches = name.startswith(text) if is_prefix else text == name == channel.name
             if matches:
                 yield rule
@@ -124,15 +142,20 @@ class ChannelRules:
         unfit = [variable for variable, value in values.items() if _UNFIT_VALUE.search(value)]
 
         def expanded(pattern: str) -> str | None:
+            """Substitutes the variables, or returns None if one of them has an unfit value."""
             if any(variable in pattern for variable in unfit):
                 return None
             return _VARIABLE.sub(lambda found: values[found[0]], pattern)
 
         if unfit or channel.is_shared:
             for pattern, rule in self._denied_filters.get(channel.namespace, ()):
-                # A client must not escape from a deny entry by its choice of a name.
                 denied = expanded(pattern)
-                if denied is None or (channel.is_shared and overlaps(denied, channel.name)):
+                # A client must not escape from a deny entry by its choice of a name.
+                has_unfit_value = denied is None
+                overlaps_share = (
+                    denied is not None and channel.is_shared and overlaps(denied, channel.name)
+                )
+                if has_unfit_value or overlaps_share:
                     yield rule
         # The trie matches names, so NUL stands in for the wildcards. `covers` then checks exactly.
         as_name = channel.name.replace("+", "\0").replace("#", "\0")

@@ -1,6 +1,8 @@
 """Confines mirrored ACL entries to mirrored resources, until the mirror is promoted.
 
-A standby can have topics of its own, which a grant made on the source cluster must not open.
+A standby cluster copies topics and ACL entries from its source through mirrors. It can also have
+*local* resources, which no mirror has copied, and a grant made on the source must not open those.
+`_applies` decides whether an entry counts for a resource.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from node.store.metadata.topics.model import RETAINED_TOPIC
 from node.store.metadata.topics.names import unescape
 
 _DESCRIBING = Action.DESCRIBE, Action.DESCRIBE_CONFIGS
+_LOCAL: object = None  # in place of a catalog row, for a resource that no mirror has copied
 
 
 class StandbyAuthorizer(Authorizer):
@@ -34,7 +37,7 @@ class StandbyAuthorizer(Authorizer):
         self._all = Authorizer(catalog)  # uses every entry
         # By the numbers of the mirrors that copy a resource. The empty set means a local resource.
         self._by_mirrors: dict[frozenset[int], Authorizer] = {}
-        self._edits = -1  # the catalog's `edits` for which the cache is valid
+        self._edits = -1  # the catalog's `edits` at which `_is_confining` last reset the cache
         self._has_mirrored_entries = False
 
     def allows(self, principal: Principal, permission: Permission) -> bool:
@@ -44,12 +47,14 @@ class StandbyAuthorizer(Authorizer):
         return is_allowed and not self.denies(principal, permission)
 
     def denies(self, principal: Principal, permission: Permission) -> bool:
+        """Returns whether a deny entry matches the permission and counts for its resource."""
         is_denied = self._all.denies(principal, permission)
         if not is_denied or not self._is_confining():
             return is_denied
         topic = self._catalog.topic_by_name(permission.topic or "")
         if topic is not None and former_names(topic.name, topic.former_names):
-            return True  # It may hold the records of any mirror.
+            return True  # A set-aside or restored topic may hold the records of any mirror.
+        # An effect can concern another resource, for which other entries count.
         if any(self.denies(principal, effect) for effect in permission.effects):
             return True
         return self._for_permission(permission).denies(principal, permission)
@@ -61,11 +66,11 @@ class StandbyAuthorizer(Authorizer):
         return self._for_group(key).denies_group(principal, action, key)
 
     def is_user_of(self, principal: Principal, namespace: str) -> bool:
-        return self._for_row(None).is_user_of(principal, namespace)
+        return self._for_row(_LOCAL).is_user_of(principal, namespace)
 
     def is_mqtt_user_of(self, principal: Principal, namespace: str) -> bool:
-        authorizers = self._all, self._for_row(None)
-        return any(one.is_mqtt_user_of(principal, namespace) for one in authorizers)
+        authorizers = self._all, self._for_row(_LOCAL)
+        return any(authorizer.is_mqtt_user_of(principal, namespace) for authorizer in authorizers)
 
     def _is_confining(self) -> bool:
         """Returns whether any unpromoted mirror copies ACL entries, and refreshes the cache."""
@@ -73,22 +78,26 @@ class StandbyAuthorizer(Authorizer):
             self._edits = self._catalog.edits
             self._by_mirrors.clear()
             self._has_mirrored_entries = any(
-                one.is_unpromoted and selection_of(one.config).includes_security
-                for one in self._catalog.mirrors.values()
+                mirror.is_unpromoted and selection_of(mirror.config).includes_security
+                for mirror in self._catalog.mirrors.values()
             )
         return self._has_mirrored_entries
 
     def _for_permission(self, permission: Permission) -> Authorizer:
+        """Returns an authorizer with the entries that count for the permission's resource."""
         if (channel := permission.channel) is not None:
-            is_read = channel.prefix == MQTT_TOPIC_PREFIX and permission.action != Action.PRODUCE
+            # MQTT topics and Redis channels have no rows. An MQTT subscriber gets retained
+            # messages, so the topic that stores those decides for it.
+            reads_mqtt = channel.prefix == MQTT_TOPIC_PREFIX and permission.action != Action.PRODUCE
             retained = self._catalog.topic_by_name(f"{channel.namespace}/{RETAINED_TOPIC}")
-            return self._for_row(retained if is_read else None)
+            return self._for_row(retained if reads_mqtt else _LOCAL)
         if permission.topic is None:
+            # The source's operators may inspect and administer this cluster too.
             is_operating = permission.action in (Action.ADMIN, *_DESCRIBING)
-            return self._all if is_operating else self._for_row(None)
+            return self._all if is_operating else self._for_row(_LOCAL)
         row = self._resource(permission.topic)
         if isinstance(row, StoredExchange) and permission.action not in _DESCRIBING:
-            return self._for_row(None)  # Even a mirrored exchange routes only to local queues.
+            return self._for_row(_LOCAL)  # Even a mirrored exchange routes only to local queues.
         is_pattern = permission.topic.endswith("*")
         is_reading = permission.action is Action.CONSUME and not is_pattern
         if row is None and (is_reading or permission.action in _DESCRIBING):
@@ -109,8 +118,7 @@ class StandbyAuthorizer(Authorizer):
         return self._for_row(self._catalog.object_by_name(GROUP_KIND, object_name(key)))
 
     def _for_row(self, row: object) -> Authorizer:
-        """Returns an authorizer with the entries that apply to a catalog row. None stands for a
-        resource of this cluster that has no row."""
+        """Returns an authorizer with the entries that count for a catalog row, or for _LOCAL."""
         if not self._is_confining():
             return self._all
         mirrors = frozenset(one.number for one in self._catalog.mirrors_of(row))
@@ -123,9 +131,12 @@ class StandbyAuthorizer(Authorizer):
 def _applies(catalog: TopicCatalog, mirrors: frozenset[int], entry: StoredAcl) -> bool:
     """Returns whether an entry applies to a resource that these mirrors copy. One of several
     mirrors of a source may copy the rights for all of them."""
-    sources = {one.peer_cluster_id for one in catalog.mirrors_of(entry)}
-    if not sources or any(catalog.mirrors[one].peer_cluster_id in sources for one in mirrors):
+    entry_sources = {mirror.peer_cluster_id for mirror in catalog.mirrors_of(entry)}
+    if not entry_sources:  # The entry was made on this cluster.
+        return True
+    if any(catalog.mirrors[number].peer_cluster_id in entry_sources for number in mirrors):
         return True
     if entry.rule.is_deny:  # It applies everywhere if its user is mirrored too.
         return bool(catalog.mirrors_of(catalog.users.get(entry.rule.principal)))
-    return entry.rule.action is Action.ADMIN and not entry.rule.topic
+    is_on_cluster = not entry.rule.topic
+    return entry.rule.action is Action.ADMIN and is_on_cluster

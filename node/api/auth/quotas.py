@@ -26,6 +26,10 @@ class Traffic(StrEnum):
 class PrincipalQuotas:
     """Meters each principal's traffic. A burst of one second's worth passes without delay.
 
+    Bytes are taken from a token bucket, which can go into debt. Later traffic is then refused
+    (`check`) or delayed (`pauses`). A connection counts while it has a call between `enter` and
+    `leave`. A limit of 0 means no limit.
+
     On a node with several workers, SharedLimits sets `on_charge` and `claim_slot`. A further
     connection then takes one of this worker's `spare_slots`, and returns it when it ends.
     """
@@ -34,7 +38,7 @@ class PrincipalQuotas:
         self._catalog = catalog
         self._counters = counters
         self._buckets: dict[tuple[str, Traffic], TokenBucket] = {}
-        self._calls: dict[str, Counter[str]] = {}  # by principal and connection
+        self._calls: dict[str, Counter[str]] = {}  # open calls, by principal and connection id
         self.on_charge: Callable[[str, Traffic, int], None] | None = None
         self.claim_slot: Callable[[str, int], Awaitable[None]] | None = None
         self.spare_slots = Counter[str]()  # by principal
@@ -57,7 +61,8 @@ class PrincipalQuotas:
         if connection_id not in calls:
             limit = self._limit(principal, "connections_max")
             needs_slot = limit > 0 and self.claim_slot is not None
-            if 0 < limit <= len(calls) or (needs_slot and not self.spare_slots[principal.name]):
+            is_at_limit = 0 < limit <= len(calls)
+            if is_at_limit or (needs_slot and not self.spare_slots[principal.name]):
                 self._counters.quota_throttled_requests += 1
                 text = f"{principal.name} has reached its quota of {limit} connections to this node"
                 raise throttled(text, 1.0, ("connections_max", limit))
@@ -118,11 +123,12 @@ class PrincipalQuotas:
         bucket = self._bucket(principal, traffic)
         if bucket is None:
             return
-        debt = -bucket.level
+        debt = -bucket.level  # the bytes of earlier traffic that the quota has not covered yet
         self._take(bucket, principal, traffic, size)
         if debt > 0:
             self._counters.quota_throttled_requests += 1
         try:
+            # The lookup also updates the bucket's rate, and ends the pause if the quota is gone.
             while debt > 0 and self._bucket(principal, traffic) is bucket:
                 step_s = min(_PAUSE_STEP_S, debt / bucket.rate)
                 debt -= _PAUSE_STEP_S * bucket.rate
@@ -146,6 +152,7 @@ class PrincipalQuotas:
         return self._bucket_at(principal.name, traffic, rate) if rate else None
 
     def _bucket_at(self, principal: str, traffic: Traffic, rate: int) -> TokenBucket:
+        """Returns the principal's bucket, created or adjusted to have this rate."""
         bucket = self._buckets.get((principal, traffic))
         if bucket is None:
             bucket = self._buckets[principal, traffic] = TokenBucket(rate, rate)
@@ -153,6 +160,6 @@ class PrincipalQuotas:
         return bucket
 
     def _limit(self, principal: Principal, name: str) -> int:
-        return (
-            0 if principal.is_unrestricted else self._catalog.principal_limit(principal.name, name)
-        )
+        if principal.is_unrestricted:
+            return 0
+        return self._catalog.principal_limit(principal.name, name)

@@ -6,6 +6,7 @@ the node's total. What passes while a report is on its way becomes debt, which l
 An excess connection could stay open for good, so connections are not reported afterwards: a worker
 claims a slot first. It counts the claim as its own before it asks the others what they hold. Of two
 simultaneous claims at least one therefore sees the other, and the quota is never exceeded.
+A slot is the permission for one connection. It is *spare* while a worker holds it without using it.
 """
 
 from __future__ import annotations
@@ -44,13 +45,15 @@ class SharedLimits:
         self._cluster = cluster
         self._quotas = quotas
         self._failed_logins = failed_logins
-        self._siblings: list[int] = []
+        self._siblings: list[int] = []  # the member ids of this node's other workers
+        # The next report: bytes by principal and direction, and failed logins.
         self._charges = Counter[tuple[str, Traffic]]()
         self._failures: list[pb.WorkerUsage.Failure] = []
         self._has_news = asyncio.Event()
-        self._turns = WeakValueDictionary[str, asyncio.Lock]()
+        # These three are by principal, which has at most one claim in progress on this worker.
+        self._claim_locks = WeakValueDictionary[str, asyncio.Lock]()
         self._claiming: set[str] = set()
-        self._refused_until: dict[str, float] = {}
+        self._refused_until: dict[str, float] = {}  # the loop time before which claims fail at once
         cluster.calls.serve(_USAGE, self._take_usage)
         cluster.calls.serve(_SLOTS, self._count_slots)
 
@@ -95,6 +98,7 @@ class SharedLimits:
         self._has_news.set()
 
     def _note_failure(self, kind: int, host: str, user: str) -> None:
+        """`kind` is the index in `_failed_logins`, which has the same order on all workers."""
         if len(self._failures) < _FAILURES_PER_REPORT:
             name = user.encode(errors="replace")
             self._failures.append(pb.WorkerUsage.Failure(kind=kind, host=host, user=name))
@@ -112,7 +116,7 @@ class SharedLimits:
     async def _claim_slot(self, principal: str, limit: int) -> None:
         """Gives this worker a spare slot for the principal, unless the node has none left."""
         loop = asyncio.get_running_loop()
-        async with self._turns.setdefault(principal, asyncio.Lock()):
+        async with self._claim_locks.setdefault(principal, asyncio.Lock()):
             has_spare = self._quotas.spare_slots[principal] > 0
             if has_spare or loop.time() < self._refused_until.get(principal, 0.0):
                 return
@@ -135,7 +139,8 @@ class SharedLimits:
     def _held(self, principal: str) -> int:
         used = self._quotas.connection_count(principal)
         spare = self._quotas.spare_slots[principal]
-        return used + spare + (principal in self._claiming)
+        claimed = 1 if principal in self._claiming else 0
+        return used + spare + claimed
 
     async def _count_slots(self, request: pb.ConnectionSlotsRequest) -> pb.ConnectionSlots:
         if request.frees_spare:

@@ -32,7 +32,8 @@ _COUNTS = peer_method("mqtt.counts", Empty, MqttNodeCounts)
 _ANSWER_TIMEOUT_S = 2.0
 _FRESH_S = 1.0  # New subscribers share figures of this age.
 _LOAD_MINUTES = (1, 5, 15)
-# These two name the field of MqttCounts behind each topic.
+# _SUMS and _LOADS map topics to fields of MqttCounts. A sum is the total of all nodes. A load is
+# its increase per minute, averaged over each of _LOAD_MINUTES.
 _SUMS = {
     "clients/connected": "clients",
     "clients/active": "clients",
@@ -56,8 +57,8 @@ _LOADS = {
     "publish/dropped": "dropped_messages",
 }
 _AVERAGES = {
-    f"load/{name}/{minutes}min": (count, minutes)
-    for name, count in _LOADS.items()
+    f"load/{name}/{minutes}min": (field_name, minutes)
+    for name, field_name in _LOADS.items()
     for minutes in _LOAD_MINUTES
 }
 _OTHERS = (
@@ -106,11 +107,11 @@ class SystemTopics:
         self._started_at = self._now()
         self._collected_at = -inf
         self._collecting = asyncio.Lock()
-        self._by_node: dict[int, Counter[str]] = {}
-        self._averages: dict[str, float] = {}
+        self._by_node: dict[int, Counter[str]] = {}  # each node's counts at `_collected_at`
+        self._averages: dict[str, float] = {}  # by key of _AVERAGES
         self._figures: Figures = {}
         self._watchers: dict[Callable[[Figures], None], None] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None  # runs `_report` while there are watchers
         cluster.calls.serve(_COUNTS, self._serve_counts)
 
     def watch(self, watcher: Callable[[Figures], None]) -> None:
@@ -142,7 +143,8 @@ class SystemTopics:
 
     async def _collect(self) -> dict[str, int | str]:
         figures: dict[str, int | str] = {"version": f"quorumq version {__version__}"}
-        with suppress(RequestRefused):  # All MQTT clients are in this namespace.
+        # Only the namespace's total is needed, and all MQTT clients are in the default namespace.
+        with suppress(RequestRefused):
             page = await self._retained.page("default", PREFIX, Deadline(_ANSWER_TIMEOUT_S))
             figures["retained messages/count"] = page.total_count
         by_node = await self._ask_nodes()
@@ -152,7 +154,7 @@ class SystemTopics:
         figures["uptime"] = f"{self._now() - self._started_at:.0f} seconds"
         figures["clients/total"] = totals["clients"] + offline
         figures["clients/disconnected"] = figures["clients/inactive"] = offline
-        figures.update((name, totals[count]) for name, count in _SUMS.items())
+        figures.update((name, totals[field_name]) for name, field_name in _SUMS.items())
         figures.update((name, f"{self._averages.get(name, 0):.2f}") for name in _AVERAGES)
         return figures
 
@@ -172,13 +174,15 @@ class SystemTopics:
         per node, because a node that restarts counts from zero again."""
         added = Counter[str]()
         for node_id, counts in by_node.items():
-            added += counts - self._by_node.get(node_id, counts)
+            previous = self._by_node.get(node_id, counts)
+            added += counts - previous  # Counter drops negative differences.
         elapsed_minutes = (self._now() - self._collected_at) / 60
         if self._by_node:
-            for name, (count, minutes) in _AVERAGES.items():
-                rate = added[count] / elapsed_minutes
+            for name, (field_name, minutes) in _AVERAGES.items():
+                rate = added[field_name] / elapsed_minutes
                 former = self._averages.get(name, rate)
-                self._averages[name] = rate + (former - rate) * exp(-elapsed_minutes / minutes)
+                decay = exp(-elapsed_minutes / minutes)
+                self._averages[name] = rate + (former - rate) * decay
         self._by_node = by_node
         self._collected_at = self._now()
 

@@ -1,7 +1,12 @@
 """Groups the catalog's rows into the resources of a definitions file.
 
-A *resource* is a topic, a subscription or a named queue. Its *role* (ResourceRole in
-provisioning.proto) tells whether it belongs to operators, to clients or to the broker.
+A *resource* is a topic, a subscription or a named queue. Its *role* tells how the definitions
+commands treat it. In rising order of protection:
+
+- UNSPECIFIED: it is exported, and pruning deletes it if the file lacks it.
+- SPARED: it is exported but not pruned, because a running client may own it.
+- AUTOMATIC: a client or the broker has made it for itself, so it is not exported either.
+- RESERVED: in addition, a file cannot change it.
 """
 
 from __future__ import annotations
@@ -54,16 +59,16 @@ class ResourceListing:
     async def page(
         self, request: pb.ListResourcesRequest, context: RequestContext
     ) -> pb.ListResourcesResponse:
-        """The size of a page counts topics."""
+        """Returns the resources that the caller may describe. The page size counts topics."""
         page = Page[list[pb.Resource]](self.catalog, request.page_size, request.page_token)
         is_administrator = context.has(Permission(Action.ADMIN))
 
         def is_visible(resource: pb.Resource) -> bool:
-            alias = (
-                context.queue_key(resource.queue, resource.topic.partition("/")[0])
-                if resource.queue
-                else ""
-            )
+            alias = ""
+            if resource.queue:
+                namespace = resource.topic.partition("/")[0]
+                alias = context.queue_key(resource.queue, namespace)
+            # A resource that shows the topic's settings needs the right on the topic itself.
             subscription = None if resource.HasField("storage") else resource.subscription
             return context.has(
                 Permission(Action.DESCRIBE, resource.topic, subscription, alias=alias)
@@ -89,19 +94,20 @@ class ResourceListing:
         """Yields the topic, or the queue that it was created for, and its other subscriptions."""
         if topic.is_internal or topic.is_hidden:
             return
+        # The declared queues by subscription id. A queue without a catalog object has revision 0.
         queues = {
-            one.subscription_id: one
-            for one in self.queues.of_topic(topic.name)
-            if one.revision and one.owns_subscription
+            named.subscription_id: named
+            for named in self.queues.of_topic(topic.name)
+            if named.revision and named.owns_subscription
         }
-        storage = self._storage(topic)
+        topic_resource = self._topic_resource(topic)
         if not any(one.owns_topic for one in queues.values()):
-            yield storage
+            yield topic_resource
         for row in self.catalog.subscriptions_of(topic.number):
             resource = pb.Resource(topic=topic.name)
             if (queue := queues.get(row.subscription_id)) is not None:
                 if queue.owns_topic:
-                    resource.CopyFrom(storage)
+                    resource.CopyFrom(topic_resource)
                 resource.queue = queue.name
                 resource.sqs = queue.attributes.get(SQS_ATTRIBUTE, b"")
                 owner = queue.attributes.get(OWNER_ATTRIBUTE, b"")
@@ -113,25 +119,26 @@ class ResourceListing:
                 admin.SubscriptionConfig(kind=admin.SubscriptionKind.Name(row.kind))
             )
             own_role = _queue_role(queue) if queue else self._subscription_role(row)
-            resource.role = max(storage.role, own_role)
+            resource.role = max(topic_resource.role, own_role)  # the more protected of the two
             yield resource
 
-    def _storage(self, topic: Topic) -> pb.Resource:
+    def _topic_resource(self, topic: Topic) -> pb.Resource:
         config = admin.TopicConfig.FromString(topic.settings)
         config.DiscardUnknownFields()
         config.partitions = topic.partitions
         config.replication_factor = topic.replication_factor
         config.placement = admin.PLACEMENT_SHARED if topic.is_shared else admin.PLACEMENT_DEDICATED
-        least = topic_factor(self.catalog, topic)
-        final = pending_factor(topic) or topic.replication_factor
+        least_factor = topic_factor(self.catalog, topic)
+        target_factor = pending_factor(topic) or topic.replication_factor
         return pb.Resource(
             topic=topic.name,
             id=topic.topic_id,
             role=self._topic_role(topic),
             storage=config,
             kafka_configs=kafka_configs_of(topic.settings),
-            has_default_factor=topic.is_shared or final in (REPLICATION_FACTOR, least),
-            least_factor=least,
+            has_default_factor=topic.is_shared
+            or target_factor in (REPLICATION_FACTOR, least_factor),
+            least_factor=least_factor,
         )
 
     def _topic_role(self, topic: Topic) -> pb.ResourceRole:
@@ -157,13 +164,15 @@ class ResourceListing:
 
     def _is_mirrored(self, request: pb.ListResourcesRequest) -> bool:
         """Returns whether an unpromoted mirror copies users or any of the requested namespaces."""
-        mirrors = (one for one in self.catalog.mirrors.values() if one.is_unpromoted)
-        return any(
-            selection.includes_security
-            or not request.namespaces
-            or any(map(selection.has_namespace, request.namespaces))
-            for selection in (selection_of(one.config) for one in mirrors)
-        )
+        for mirror in self.catalog.mirrors.values():
+            if not mirror.is_unpromoted:
+                continue
+            selection = selection_of(mirror.config)
+            if selection.includes_security or not request.namespaces:
+                return True
+            if any(map(selection.has_namespace, request.namespaces)):
+                return True
+        return False
 
 
 def _queue_role(queue: NamedQueue) -> pb.ResourceRole:

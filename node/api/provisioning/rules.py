@@ -1,4 +1,9 @@
-"""Checks and compares resources. It needs no cluster, so the command line uses it too."""
+"""Checks the resources of a definitions file, and compares them with those that exist.
+
+A Resource is a queue if it has `queue`, or else a subscription if it has `subscription`, or else a
+topic. Its `storage` configures the topic, and its `delivery` the subscription. `delivery.declared`
+has the arguments with which a queue was declared. The command line uses this module too.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ def key_of(resource: Resource) -> str:
 
 
 def check_resource(resource: Resource) -> None:
-    """Raises RequestRefused."""
+    """Raises RequestRefused if a name or a setting is invalid, whatever the cluster contains."""
     if full_name(resource.topic) != resource.topic:
         raise bad_request("topic", "must include its namespace")
     refuse_unknown_fields(resource.storage, "storage")
@@ -54,17 +59,18 @@ def check_resource(resource: Resource) -> None:
             text = f"{resource.subscription[:200]!r} cannot be the name of a subscription"
             raise RequestRefused("BAD_NAME", text)
         subscription_settings.check(delivery, topic=resource.topic)
-        subscription_settings.with_stored_filter(delivery, b"")
+        subscription_settings.with_stored_filter(delivery, b"")  # raises for an invalid filter
 
 
 def _check_queue(resource: Resource) -> None:
     delivery = resource.delivery
-    escape(resource.queue)
+    escape(resource.queue)  # raises for an invalid name
     queue_settings.check_values(
         QueueConfig(priority_max=delivery.policy.priority_max), "policy", {}
     )
+    # A JMS queue has `priority_max` in `policy`, so that field was checked separately above.
     policy = deepcopy(delivery.policy)
-    policy.ClearField("priority_max")  # The queues of JMS have it there.
+    policy.ClearField("priority_max")
     queue_settings.check_config(delivery.declared, policy)
     if resource.storage.partitions > 1:
         effective = subscription_settings.effective_config(delivery)
@@ -79,7 +85,8 @@ def _check_queue(resource: Resource) -> None:
 
 def check_change(current: Resource, wanted: Resource) -> None:
     """Raises RequestRefused ALREADY_EXISTS if the change cannot be made in place."""
-    for fixed in _fixed_differences(current, wanted):
+    fixed = next(_fixed_differences(current, wanted), None)
+    if fixed is not None:
         raise RequestRefused("ALREADY_EXISTS", f"it exists with {fixed}, which cannot be changed")
     if current.storage.partitions > 1:
         effective = subscription_settings.effective_config(wanted.delivery)
@@ -87,22 +94,27 @@ def check_change(current: Resource, wanted: Resource) -> None:
 
 
 def _fixed_differences(current: Resource, wanted: Resource) -> Iterator[str]:
+    """Describes each setting that differs, but cannot be changed after creation."""
     old = subscription_settings.effective_config(current.delivery)
     new = subscription_settings.effective_config(wanted.delivery)
-    is_alike = current.delivery.HasField("declared") == wanted.delivery.HasField("declared")
-    if not is_alike or queue_settings.queue_type(old) != queue_settings.queue_type(new):
+    only_one_declared = current.delivery.HasField("declared") != wanted.delivery.HasField(
+        "declared"
+    )
+    if only_one_declared or queue_settings.queue_type(old) != queue_settings.queue_type(new):
         yield _contrast("type", type_of(current), type_of(wanted))
-    for before, after, fixed in (
-        (current, wanted, ("topic", "subscription")),
-        (current.delivery, wanted.delivery, _FIXED_IN_SUBSCRIPTION),
-        (old, new, _FIXED_IN_QUEUE),
-    ):
-        for name in fixed:
-            if getattr(before, name) != getattr(after, name):
-                yield difference(name, before, after)
-    is_shared = wanted.storage.placement == pb.PLACEMENT_SHARED
-    if is_shared and "placement" in storage_changes(current, wanted):
+    yield from _differences(("topic", "subscription"), current, wanted)
+    yield from _differences(_FIXED_IN_SUBSCRIPTION, current.delivery, wanted.delivery)
+    yield from _differences(_FIXED_IN_QUEUE, old, new)
+    # A shared topic can become dedicated, but not the reverse.
+    wants_shared = wanted.storage.placement == pb.PLACEMENT_SHARED
+    if wants_shared and "placement" in storage_changes(current, wanted):
         yield difference("placement", current.storage, wanted.storage)
+
+
+def _differences(names: tuple[str, ...], current: Message, wanted: Message) -> Iterator[str]:
+    for name in names:
+        if getattr(current, name) != getattr(wanted, name):
+            yield difference(name, current, wanted)
 
 
 def type_of(queue: Resource) -> str:
@@ -125,6 +137,7 @@ def _contrast(setting: str, current: str, wanted: str) -> str:
 
 
 def _shown(message: Message, name: str) -> str:
+    """Formats a field's value for an error, such as `shared` for PLACEMENT_SHARED."""
     if name == "stream" and isinstance(message, QueueConfig):
         return queue_settings.queue_type(message)
     field = message.DESCRIPTOR.fields_by_name[name]
@@ -158,6 +171,7 @@ def delivery_changes(current: Resource, wanted: Resource) -> list[str]:
     """Returns the update mask for the subscription."""
     if not current.subscription or current.delivery == wanted.delivery:
         return []
+    # Both sides are compared as the catalog would store them, with the defaults filled in.
     old = subscription_settings.stored(current.delivery)
     new = subscription_settings.stored(
         subscription_settings.with_stored_filter(wanted.delivery, old)
@@ -165,7 +179,8 @@ def delivery_changes(current: Resource, wanted: Resource) -> list[str]:
     before = subscription_settings.with_defaults(current.delivery.kind, old)
     after = subscription_settings.with_defaults(wanted.delivery.kind, new)
     names = differing(before, after)
-    # Its default depends on other settings, so an equal value may not stay equal.
+    # The default of this limit depends on other settings. Giving or omitting it is therefore a
+    # change, even if its value is the same for now.
     limit = "failed_attempts_max"
     if limit not in names and current.delivery.HasField(limit) != wanted.delivery.HasField(limit):
         names.append(limit)

@@ -1,4 +1,9 @@
-"""Lists what topics, subscriptions, queues and catalog objects would take of the limits."""
+"""Computes how much of each limit a planned topic, subscription, queue or catalog object would use.
+
+Before a definitions file is applied, demands.py adds these amounts up for all of its calls, and so
+finds the call that would exceed a limit. A dedicated topic has a Raft group for each partition. A
+shared topic lives in a group with others, and is exempt from most limits on dedicated topics.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +29,13 @@ from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, SUBSCRIPTION_KIND_STREAM
 UNLIMITED = -1  # in PlannedEffects.queues_max
 # Sizes are estimated from requests. This allows for what a node adds, such as flags and a digest.
 _OBJECT_OVERHEAD_BYTES = 128
+_NO_TOPIC = 0  # in place of a topic's number, where its own subscriptions do not matter
 
 
 class Demand(NamedTuple):
-    counted: str  # It completes "there can be at most 10 ...".
+    """States that a call would add `added` to a count that is now `used` and may reach `limit`."""
+
+    counted: str  # It completes "there can be at most 10 ...", and identifies the count.
     limit: int
     used: int
     added: int = 1
@@ -35,31 +43,40 @@ class Demand(NamedTuple):
 
 @dataclass(eq=False, repr=False)
 class StorageDemands:
+    """Each `of_...` method returns the demands of the change that it names. None has an effect."""
+
     _catalog: TopicCatalog
-    effects: pb.PlannedEffects
+    effects: pb.PlannedEffects  # what the earlier calls of the plan would change
 
     def quota(self, namespace: str, name: str) -> int:
+        """Returns a namespace's limit `name` as the earlier calls would leave it, or 0 for none."""
         planned = self.effects.quotas.get(namespace)
-        is_planned = planned is not None and name in (one.name for one, _ in planned.ListFields())
-        return getattr(planned if is_planned else self._catalog.namespace_quota(namespace), name, 0)
+        planned_names = [] if planned is None else [field.name for field, _ in planned.ListFields()]
+        quota = planned if name in planned_names else self._catalog.namespace_quota(namespace)
+        return getattr(quota, name, 0)
 
     def of_resource(self, wanted: pb.Resource, call: pb.PlannedCall) -> Iterator[Demand]:
+        """Covers the resource's topic, then its subscription, and then its record as a queue."""
         topic = self._catalog.topic_by_name(wanted.topic)
+        is_topic_planned = call.HasField("planned_topic")  # An earlier call defines the topic.
         if topic is not None and not call.creates and wanted.HasField("storage"):
             yield from self._of_alteration(topic, wanted)
-            is_shared = self.is_shared(wanted.topic, wanted)
-        elif topic is None and not call.HasField("planned_topic"):
+            topic_definition = wanted
+        elif topic is None and not is_topic_planned:
             yield from self.of_new_topic(wanted)
-            is_shared = self.is_shared(wanted.topic, wanted)
+            topic_definition = wanted
         else:
-            is_shared = self.is_shared(wanted.topic, call.planned_topic)
+            topic_definition = call.planned_topic
+        is_shared = self.is_shared(wanted.topic, topic_definition)
+
         if call.creates and wanted.subscription:
             is_stream = wanted.delivery.kind == SUBSCRIPTION_KIND_STREAM
             kind = SubscriptionKind.STREAM if is_stream else SubscriptionKind.QUEUE
-            if topic is not None or call.HasField("planned_topic"):
+            if topic is not None or is_topic_planned:  # A new topic has room for its first one.
                 yield self.of_topic_subscription(wanted.topic, kind)
             if not is_shared:
-                yield self.of_subscriptions(kind, 1)
+                yield self.of_subscriptions(kind, added=1)
+
         if call.creates and wanted.queue:
             yield from self._of_virtual_host(namespace_of(wanted.topic))
         if wanted.queue and not is_shared:
@@ -88,18 +105,24 @@ class StorageDemands:
         yield from self._of_groups(partitions, partitions * factor)
 
     def of_topic_subscription(self, name: str, kind: SubscriptionKind) -> Demand:
+        """Counts a new subscription against the limit per topic."""
         topic = self._catalog.topic_by_name(name)
-        (_, limit, used), _ = subscription_limits(self._catalog, topic.number if topic else 0, kind)
+        topic_number = topic.number if topic else _NO_TOPIC
+        per_topic, _per_cluster = subscription_limits(self._catalog, topic_number, kind)
+        _name, limit, used = per_topic
         return Demand(f"{kind.name.lower()} subscriptions of {name}", limit, used if topic else 0)
 
     def of_subscriptions(self, kind: SubscriptionKind, added: int) -> Demand:
-        _, (_, limit, used) = subscription_limits(self._catalog, 0, kind)
+        """Counts subscriptions of dedicated topics against the limit of the cluster."""
+        _per_topic, per_cluster = subscription_limits(self._catalog, _NO_TOPIC, kind)
+        _name, limit, used = per_cluster
         return Demand(f"{kind.name.lower()} subscriptions of dedicated topics", limit, used, added)
 
     def of_object(self, kind: str, name: str, size: int) -> Iterator[Demand]:
         if (old := self._catalog.object_by_name(kind, name)) is None:
-            return self.of_objects(1, size)
-        return self.of_objects(0, max(0, size - len(old.value)))
+            return self.of_objects(count=1, size=size)
+        growth = max(0, size - len(old.value))
+        return self.of_objects(count=0, size=growth)
 
     def of_objects(self, count: int, size: int) -> Iterator[Demand]:
         catalog = self._catalog
@@ -112,14 +135,14 @@ class StorageDemands:
         catalog = self._catalog
         partitions = max(wanted.storage.partitions, topic.partitions)
         replicas = partitions * max(wanted.storage.replication_factor, topic.replication_factor)
-        added = partitions - topic.partitions
-        yield from self._of_namespace(namespace_of(topic.name), added)
+        added_partitions = partitions - topic.partitions
+        yield from self._of_namespace(namespace_of(topic.name), added_partitions)
         shared = catalog.shared.numbered(topic.number)
-        if shared is None or self.is_shared(topic.name, wanted):
-            yield from self._of_groups(
-                added, replicas - topic.partitions * topic.replication_factor
-            )
+        if shared is None or self.is_shared(topic.name, wanted):  # The placement stays.
+            added_replicas = replicas - topic.partitions * topic.replication_factor
+            yield from self._of_groups(added_partitions, added_replicas)
             return
+        # A shared topic becomes dedicated, so all that it already has begins to count.
         yield Demand("dedicated topics", TOPICS_MAX, catalog.topic_count)
         yield from self._of_groups(partitions, replicas)
         for kind in SubscriptionKind:

@@ -1,4 +1,8 @@
-"""Finds the pushed consumers that hold a message beyond their acknowledgement timeout."""
+"""Finds the pushed consumers that hold a message beyond their acknowledgement timeout.
+
+An adapter keeps its unsettled deliveries in a DeliveryLedger, under rising numbers called tags.
+Each ledger has an AckWatch, and the node's AckTimeouts checks the watches once a second.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable
 from itertools import takewhile
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.queues.ledger import DeliveryLedger
@@ -27,6 +31,13 @@ class TimedConsumer(Protocol):
         """Returns the timeout that applies now, or 0."""
 
 
+class _DatedTags(NamedTuple):
+    """The deliveries to one consumer that the check at `at_ms` was the first to see."""
+
+    at_ms: int
+    tags: array[int]  # newest first, so that `pop` removes the oldest; never empty
+
+
 class AckWatch:
     """Dates the deliveries of one ledger by the first check that finds them unsettled.
 
@@ -36,16 +47,16 @@ class AckWatch:
     def __init__(self, ledger: DeliveryLedger[Any], on_overdue: Callable[[Any, int], None]) -> None:
         self._ledger = ledger
         self._on_overdue = on_overdue
-        self._outstanding = ledger.outstanding
+        self._outstanding = ledger.outstanding  # the ledger's deliveries by tag, not a copy
         self._last_tag = 0  # the highest tag that has been dated
-        self._added = 0  # the number of tags dated since `_prune`
-        # For each consumer, the time of each check and the tags that it first saw, in reverse.
-        self._dated: dict[TimedConsumer, deque[tuple[int, array[int]]]] = {}
+        self._dated_since_prune = 0  # a number of tags
+        # Oldest first. Settled tags stay here until a check drops them.
+        self._dated: dict[TimedConsumer, deque[_DatedTags]] = {}
 
     def check(self, now_ms: int) -> None:
         """Calls `on_overdue` for at most one consumer, whose oldest delivery has timed out."""
         self._date_new_deliveries(now_ms)
-        if self._added > 2 * len(self._outstanding):
+        if self._dated_since_prune > 2 * len(self._outstanding):  # Most of them are settled.
             self._prune()
         for consumer, batches in list(self._dated.items()):
             oldest_ms = self._oldest_unsettled_ms(batches)
@@ -65,16 +76,18 @@ class AckWatch:
         if outstanding is not self._outstanding:  # A rollback has restored earlier tags.
             self._outstanding = outstanding
             self._last_tag = 0
-        new: dict[TimedConsumer, array[int]] = {}
-        for tag in takewhile(self._last_tag.__lt__, reversed(outstanding)):
+        new_tags: dict[TimedConsumer, array[int]] = {}
+        is_undated = self._last_tag.__lt__  # `tag > _last_tag`, without a Python call for each tag
+        for tag in takewhile(is_undated, reversed(outstanding)):
             consumer = outstanding[tag][0]
-            new.setdefault(consumer, array("q")).append(tag)
-        self._last_tag = max(self._last_tag, next(reversed(outstanding), 0))
-        for consumer, tags in new.items():
-            self._dated.setdefault(consumer, deque()).append((now_ms, tags))
-            self._added += len(tags)
+            new_tags.setdefault(consumer, array("q")).append(tag)
+        newest_tag = next(reversed(outstanding), 0)
+        self._last_tag = max(self._last_tag, newest_tag)
+        for consumer, tags in new_tags.items():
+            self._dated.setdefault(consumer, deque()).append(_DatedTags(now_ms, tags))
+            self._dated_since_prune += len(tags)
 
-    def _oldest_unsettled_ms(self, batches: deque[tuple[int, array[int]]]) -> int | None:
+    def _oldest_unsettled_ms(self, batches: deque[_DatedTags]) -> int | None:
         """Returns the date of the oldest unsettled tag, and drops the settled tags before it."""
         while batches:
             at_ms, tags = batches[0]
@@ -87,11 +100,14 @@ class AckWatch:
 
     def _prune(self) -> None:
         """Forgets settled tags, which would pile up behind one that is held for a long time."""
-        self._added = 0
-        is_held = self._outstanding.__contains__
+        self._dated_since_prune = 0
+        is_unsettled = self._outstanding.__contains__
         for consumer, batches in self._dated.items():
-            held = ((at_ms, array("q", filter(is_held, tags))) for at_ms, tags in batches)
-            self._dated[consumer] = deque((at_ms, tags) for at_ms, tags in held if tags)
+            remaining: deque[_DatedTags] = deque()
+            for at_ms, tags in batches:
+                if unsettled := array("q", filter(is_unsettled, tags)):
+                    remaining.append(_DatedTags(at_ms, unsettled))
+            self._dated[consumer] = remaining
 
     def restart(self) -> None:
         """Makes the next check scan all deliveries, because a policy may have added a timeout."""
@@ -106,7 +122,7 @@ class AckTimeouts:
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._catalog = router.catalog
-        self._all: dict[AckWatch, None] = {}
+        self._all: dict[AckWatch, None] = {}  # an ordered set, as is `_timed`
         self._timed: dict[AckWatch, None] = {}  # These have had a consumer with a timeout.
         self._is_needed = asyncio.Event()
         router.watch_catalog(self._wake)
@@ -124,6 +140,7 @@ class AckTimeouts:
         self._timed.pop(watch, None)
 
     def _watched(self) -> dict[AckWatch, None]:
+        """Returns the watches to check. A policy can give any consumer a timeout at any time."""
         return self._all if policies_of(self._catalog).sets("ack_timeout_ms") else self._timed
 
     def _wake(self) -> None:
@@ -139,10 +156,10 @@ class AckTimeouts:
                 watched = list(self._watched())
                 if not watched:
                     break
-                has_changed = policy_changes != self._catalog.policy_changes
+                policies_changed = policy_changes != self._catalog.policy_changes
                 policy_changes = self._catalog.policy_changes
                 async for watch in PacedItems(watched, _WATCHES_PER_TURN):
-                    if has_changed:
+                    if policies_changed:
                         watch.restart()
                     watch.check(now_ms)
             self._is_needed.clear()

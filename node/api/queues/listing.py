@@ -1,7 +1,10 @@
 """Chooses the queues of one page of ListQueues.
 
 Pages are sorted by name. The catalog's index is sorted by *key* (namespace and escaped name), so
-each page must scan all keys. With many shared topics that is too slow, and pages are in key order.
+each page must scan all keys. With more than SURVEYED_MAX shared topics that is too slow, and pages
+are in key order. The first page chooses the order, and the form of its token tells the later pages.
+
+Exclusive queues have no rows in that index, and are merged in from their own directory.
 """
 
 from __future__ import annotations
@@ -26,7 +29,9 @@ from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape, unescape
 from quorumq.v1 import queues_pb2 as pb
 
-_GROWTH_MAX = 4  # A listing keeps its order while the topics grow to this multiple of the limit.
+# A listing that began in name order can continue up to this multiple of SURVEYED_MAX.
+_GROWTH_MAX = 4
+_SEPARATOR = "\0"  # between namespace and name in a sort name; no key contains it
 
 
 class QueueListing:
@@ -54,12 +59,14 @@ class QueueListing:
         after = after_of(self._request.page_token) or ""
         shared = self._catalog.shared
         scope = self._namespace
-        count = shared.counters.topics if scope is None else shared.count_in(scope)
-        if self._names or (not after and count <= survey.SURVEYED_MAX):
+        shared_topics = shared.counters.topics if scope is None else shared.count_in(scope)
+        begins_by_name = not after and shared_topics <= survey.SURVEYED_MAX
+        if self._names or begins_by_name:
             return await self._by_name(after)
-        if "\0" not in after:  # Only the token of a listing by name contains this separator.
+        continues_by_name = _SEPARATOR in after
+        if not continues_by_name:
             return await self._by_key()
-        if count > _GROWTH_MAX * survey.SURVEYED_MAX:
+        if shared_topics > _GROWTH_MAX * survey.SURVEYED_MAX:
             raise bad_request("page_token", "too many queues were created since; list them anew")
         return await self._by_name(after)
 
@@ -75,9 +82,12 @@ class QueueListing:
             else:
                 exclusive.append(queue)
 
-        def select(one: Ranked) -> Iterator[QueueHandle]:
-            rows = directory.of_topic(one.topic)
-            for key in (row.key for row in rows if row.subscription == one.subscription):
+        def select(candidate: Ranked) -> Iterator[QueueHandle]:
+            """Yields the queue that a ranked subscription stores, if it belongs in the list."""
+            for stored in directory.of_topic(candidate.topic):
+                if stored.subscription != candidate.subscription:
+                    continue
+                key = stored.key
                 is_wanted = self._namespace in (None, namespace_of(key)) and self._is_wanted(key)
                 queue = self._visible(key) if is_wanted else None
                 if queue:
@@ -87,20 +97,21 @@ class QueueListing:
         return (found + exclusive)[: page_size(self._request.page_size)]
 
     async def _by_name(self, after: str) -> tuple[list[QueueHandle], str]:
+        """Sorts all candidates, and returns the page that follows the sort name `after`."""
         size = page_size(size_by_name(self._request))
-        by_sort_name = dict[str, str]()
+        key_by_sort_name = dict[str, str]()
         keys = (
             PacedItems(self._named_keys(), ROWS_PER_TURN)
             if self._names
             else scan_queue_keys(self._catalog, self._prefixes, per_turn=NAMES_PER_TURN)
         )
         async for key in keys:
-            by_sort_name[self._sort_name(key)] = key
-        by_sort_name.update((self._sort_name(key), key) for key in self._exclusive_keys())
-        later = sorted(sort_name for sort_name in by_sort_name if sort_name > after)
+            key_by_sort_name[self._sort_name(key)] = key
+        key_by_sort_name.update((self._sort_name(key), key) for key in self._exclusive_keys())
+        later = sorted(sort_name for sort_name in key_by_sort_name if sort_name > after)
         chosen = list[QueueHandle]()
         async for sort_name in PacedItems(later, ROWS_PER_TURN):
-            key = by_sort_name[sort_name]
+            key = key_by_sort_name[sort_name]
             queue = self._visible(key) if self._is_wanted(key) else None
             if queue:
                 if len(chosen) == size:
@@ -127,6 +138,7 @@ class QueueListing:
         return page.result()
 
     def _named_keys(self) -> Iterator[str]:
+        """Yields every key that the requested names can have, whether or not its queue exists."""
         catalog = self._catalog
         namespaces = {self._namespace}
         if self._namespace is None:
@@ -148,11 +160,13 @@ class QueueListing:
         return queue.name if queue else ""
 
     def _sort_name(self, key: str) -> str:
-        return f"{namespace_of(key)}\0{self._name(key)}"
+        return f"{namespace_of(key)}{_SEPARATOR}{self._name(key)}"
 
     def _is_wanted(self, key: str) -> bool:
         name = self._name(key)
-        if not name.startswith(self._request.prefix) or (self._names and name not in self._names):
+        if not name.startswith(self._request.prefix):
+            return False
+        if self._names and name not in self._names:
             return False
         return not self._text or self._text in searched_name(key) or self._text in name.lower()
 

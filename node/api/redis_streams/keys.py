@@ -82,7 +82,7 @@ class StreamKeysApi:
         return topic is not None and key_of_stream(topic) is not None
 
     async def admit_listing(self, context: RequestContext) -> None:
-        """Precedes `topics`, and waits briefly for changes that were made through other nodes."""
+        """Admits a caller of `topics`, and waits briefly for changes made through other nodes."""
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._service.topology.catch_up(Deadline.of(context))
 
@@ -103,11 +103,13 @@ class StreamKeysApi:
         """Returns a random topic name at which to start a scan. The result is empty if the
         namespace is small enough to scan whole, or if the random pick is not in it."""
         topic = self._catalog.topic(random % self._catalog.numbers.next_topic)
-        is_within = topic is not None and namespace_of(topic.name) == namespace
-        return topic.name if topic and is_within and self.uncounted(namespace) else ""
+        if topic is None or namespace_of(topic.name) != namespace:
+            return ""
+        return topic.name if self.uncounted(namespace) else ""
 
     def uncounted(self, namespace: str) -> int:
-        """Returns the number of a namespace's shared topics if they are too many to visit."""
+        """Returns 0 if a command can afford to scan all of a namespace's shared topics, and
+        otherwise their number, which the catalog knows without a scan."""
         catalog = self._catalog
         return 0 if is_surveyed(catalog, namespace) else catalog.shared.count_in(namespace)
 
@@ -163,6 +165,7 @@ class StreamRenamingApi:
         return is_renamed
 
     async def _check_rights(self, request: RenameStreamRequest, context: RequestContext) -> None:
+        """Runs the checks of renaming_rights.py, and lets the event loop run between them."""
         await self._admission.refresh_rights()
         topic = require_topic(self._admission.catalog, request.name, None)
         pace = WorkPace()

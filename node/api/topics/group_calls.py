@@ -1,4 +1,8 @@
-"""Admits the calls on a Kafka group, checks their rights, and audits them."""
+"""Admits the calls on a Kafka group, checks their rights, and audits them.
+
+A group's `key` is its escaped name, which is also the name of its subscription in each topic. A
+CoordinatorTerm holds groups in memory for as long as this node coordinates them.
+"""
 
 from __future__ import annotations
 
@@ -74,21 +78,37 @@ class GroupCalls:
             except RequestRefused as refused:
                 raise GroupRefused(GroupError.INVALID_GROUP_ID, str(refused)) from refused
             term = await self._coordinator.term_of(key)
+            # Catching up with the controller's catalog is too slow for the most frequent calls.
             is_routine = (
                 action is not None and operation.endswith(_ROUTINE) and term.has_members(key)
             )
-            if not is_routine and not (commits and self._may_commit(key, commits, context)):
+            is_catalog_sufficient = is_routine or (
+                bool(commits) and self._may_commit(key, commits, context)
+            )
+            if not is_catalog_sufficient:
                 await self._coordinator.catch_up()
             await term.load(key)
             with term.open(key, name) as group:
                 if action is not None and not may_use(action, group, context, claims):
-                    if not claims:
-                        self._require(operation, context, is_allowed=False)
                     # A member that has lost its topics needs these calls to give them up.
                     can_release = bool(commits) or operation.endswith("GroupHeartbeat")
-                    stays = can_release and may_stay(group, claims[0].member_id, context)
-                    self._require_member(operation, context, group, (), stays)
+                    self._deny_unless_releasing(operation, context, group, claims, can_release)
                 yield term, group
+
+    def _deny_unless_releasing(
+        self,
+        operation: str,
+        context: RequestContext,
+        group: HostedGroup,
+        claims: Sequence[MemberClaim],
+        can_release: bool,
+    ) -> None:
+        """Refuses a caller that may not use the group, except a member that has lost only the
+        rights on its topics, in a call that `can_release` its partitions."""
+        if not claims:
+            self._require(operation, context, is_allowed=False)
+        is_allowed = can_release and may_stay(group, claims[0].member_id, context)
+        self._require_member(operation, context, group, named_topics=(), is_allowed=is_allowed)
 
     def _may_commit(
         self, key: str, partitions: Collection[PartitionName], context: RequestContext
@@ -120,13 +140,17 @@ class GroupCalls:
         names = sorted(group.topics if topics is None else topics)
         audited = AuditedObject(kind=GROUP_KIND, name=group.key, topics=names)
         try:
-            return await self._admission.run_change(operation, context, audited, tuple, translated)
+            # The caller has checked the rights, so the change needs no further permission.
+            return await self._admission.run_change(
+                operation, context, audited, needs=lambda: (), run=translated
+            )
         except RequestRefused as refused:
             if isinstance(refused.__cause__, GroupRefused):
                 raise refused.__cause__ from None
             raise
 
     def _require(self, operation: str, context: RequestContext, is_allowed: bool) -> None:
+        """Records a denial and raises PERMISSION_DENIED, unless `is_allowed`."""
         if not is_allowed:
             # The denial does not name the topic, which the caller may not know.
             text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
@@ -148,7 +172,7 @@ class GroupCalls:
         operation: str,
         context: RequestContext,
         group: HostedGroup,
-        named: Iterable[str],
+        named_topics: Iterable[str],
         is_allowed: bool,
     ) -> None:
         """Works like `_require`, but reports a denied topic as such, because librdkafka gives up
@@ -156,7 +180,7 @@ class GroupCalls:
         try:
             self._require(operation, context, is_allowed)
         except RequestRefused:
-            if not is_denied_by_topic(group, named, context):
+            if not is_denied_by_topic(group, named_topics, context):
                 raise
             text = "a deny entry applies to a topic of the member or of its group"
             raise GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED, text) from None
@@ -169,11 +193,12 @@ class GroupCalls:
         group: HostedGroup,
         partitions: Iterable[PartitionName],
     ) -> Failures:
+        """Returns a failure for each partition on whose topic the caller lacks `action`."""
         partitions = list(partitions)
         rights = topic_rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
         lacking = [right for right in rights if not context.has(right)]
         if lacking:
             self._admission.record_denial(operation, context, missing_right(context, lacking[0]))
-        topics = {right.topic for right in lacking}
+        denied_topics = {right.topic for right in lacking}
         refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
-        return {(topic, number): refused for topic, number in partitions if topic in topics}
+        return {(topic, number): refused for topic, number in partitions if topic in denied_topics}

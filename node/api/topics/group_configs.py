@@ -1,4 +1,7 @@
-"""Defines the calls on the configs of Kafka groups, which any node serves."""
+"""Defines the calls on the configs of Kafka groups, which any node serves.
+
+A group's `key` is its escaped name, which is also the name of its subscription in each topic.
+"""
 
 from __future__ import annotations
 
@@ -87,37 +90,49 @@ class GroupConfigApi:
         """
         key = escape(name)
         deadline = Deadline.of(context)
+        changes_target = DEAD_LETTER_CONFIG in names
         with await self._admission.admit("AlterGroupConfigs", context):
             await self._changes.refresh(deadline)
             self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
             dead_letter_topic = (await self._changes.check(key, edit)).dead_letter_topic
-            copies = group_settings(self._catalog, key).errors_deadletterqueue_copy_record_enable
-            may_begin_copying = COPY_RECORD_CONFIG in names and not copies
-            if dead_letter_topic and (DEAD_LETTER_CONFIG in names or may_begin_copying):
+            copies_records = group_settings(
+                self._catalog, key
+            ).errors_deadletterqueue_copy_record_enable
+            may_begin_copying = COPY_RECORD_CONFIG in names and not copies_records
+            if dead_letter_topic and (changes_target or may_begin_copying):
                 self._require_reading(key, context)
 
         def edit_as_author(configs: GroupConfigs) -> None:
             edit(configs)
-            if DEAD_LETTER_CONFIG in names:
+            if changes_target:
                 configs.ClearField("dead_letter_author")
                 # An older node would keep the author when it changes the topic.
                 is_upgraded = self._catalog.counters.machine_version >= features.AUTHORS
                 if dead_letter_topic and context.restricted_user and is_upgraded:
                     configs.dead_letter_author.CopyFrom(author_of(context.principal))
 
-        def needs() -> Iterator[Permission]:
-            if dead_letter_topic and DEAD_LETTER_CONFIG in names:
+        def dead_letter_rights() -> Iterator[Permission]:
+            if dead_letter_topic and changes_target:
                 # The target will get records of whichever topics the group subscribes to.
                 effects = (Permission(Action.CONSUME, ALL_TOPICS, key),)
                 yield Permission(Action.PRODUCE, dead_letter_topic, effects=effects)
 
-        async def run() -> None:
+        async def store() -> None:
             if not validate_only:
                 await self._changes.change(key, edit_as_author, names, deadline)
 
         before = stored_configs(self._catalog, key).values
         audited = AuditedObject(kind=GROUP_CONFIG_KIND, name=key)
-        await self._admission.run_change("AlterGroupConfigs", context, audited, needs, run)
+        await self._admission.run_change(
+            "AlterGroupConfigs", context, audited, dead_letter_rights, store
+        )
+        await self._record_difference(name, before, context)
+
+    async def _record_difference(
+        self, name: str, before: Mapping[str, str], context: RequestContext
+    ) -> None:
+        """Adds an entry to the event log if the group's configs are no longer as `before`."""
+        key = escape(name)
         if detail := describe_difference(before, stored_configs(self._catalog, key).values):
             group = EventResource(Scope.GROUP, name=name, subscription=key)
             event = StoredEvent(
@@ -133,9 +148,12 @@ class GroupConfigApi:
             return False
         if authorizer is None or authorizer.allows_group(context.principal, action, key):
             return True
-        rights = self._topic_rights(Action.ADMIN, key)
+        on_topics = self._topic_rights(Action.ADMIN, key)
         on_cluster = Permission(Action.ADMIN if action is Action.ALTER_CONFIGS else action)
-        return context.has(on_cluster) or (bool(rights) and all(map(context.has, rights)))
+        if context.has(on_cluster):
+            return True
+        # A group without topics must not be open to everyone.
+        return bool(on_topics) and all(map(context.has, on_topics))
 
     def _require_reading(self, key: str, context: RequestContext) -> None:
         """Requires `consume` on the group's topics. `admit_share_target` checks later topics."""

@@ -66,10 +66,11 @@ class ShareApi:
         self, group: str, member_id: str, client_id: str, context: RequestContext
     ) -> ShareConsumer:
         """Returns the member's consumer for one connection. Raises RequestRefused."""
-        named = pb.PullRequest(session_id=member_id)
+        # `own_session` rewrites this request's session id, so that only the caller can use it.
+        request = pb.PullRequest(session_id=member_id)
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
-            await self._admission.authorize(ticket, named, own_session)
-            fetcher = await self._service.fetcher(named.session_id, client_id)
+            await self._admission.authorize(ticket, request, own_session)
+            fetcher = await self._service.fetcher(request.session_id, client_id)
         return ShareConsumer(self._service, self._admission, fetcher, group, member_id)
 
 
@@ -88,8 +89,8 @@ class ShareConsumer:
 
     def __post_init__(self) -> None:
         self._catalog = self._admission.catalog
-        self._key = escape(self._group)
-        self._record_bytes = 1  # the average of the last response
+        self._key = escape(self._group)  # the name of the group's queue in each topic
+        self._record_bytes = 1  # the average size of a record in the last response
         self._sources: dict[tuple[str, int], FetchSource] = {}  # by subscription id and partition
         self.settle = self._fetcher.settle
         self.leader_of = self._fetcher.leader_of
@@ -123,25 +124,30 @@ class ShareConsumer:
     async def _sources_of(
         self, name: str, partitions: Collection[int], ticket: Ticket, deadline: Deadline
     ) -> Sources:
+        """Checks the right on one topic's queue, and returns the sources of its partitions. Sources
+        of earlier fetches are reused, because they track the member's leases."""
         highest = max((0, *partitions))
         request = pb.PullRequest(topic=name, subscription=self._key, partitions=[highest])
         await self._admission.authorize(ticket, request, CONSUME)
-        topic, row = await self._service.pulled_queue(request, deadline)
-        settings = settings_with_policies(self._catalog, row)
+        topic, subscription = await self._service.pulled_queue(request, deadline)
+        settings = settings_with_policies(self._catalog, subscription)
         lease_ms = settings.lease_ms or self.settings.share_record_lock_duration_ms
-        lease_ms = min(lease_ms, settings.ack_timeout_ms or lease_ms)
+        if settings.ack_timeout_ms:
+            lease_ms = min(lease_ms, settings.ack_timeout_ms)
         sources = Sources()
-        missing = None
+        missing_error = None
         for partition in partitions:
             if not 0 <= partition < topic.partitions:
-                missing = missing or no_partition(topic, highest)
-                sources[partition] = missing
-            elif source := self._sources.get((row.subscription_id, partition)):
+                missing_error = missing_error or no_partition(topic, highest)
+                sources[partition] = missing_error
+            elif source := self._sources.get((subscription.subscription_id, partition)):
                 sources[partition] = source
                 source.topic = topic
                 source.lease_ms = lease_ms
             else:
-                sources[partition] = FetchSource(topic, row.subscription_id, partition, lease_ms)
+                sources[partition] = FetchSource(
+                    topic, subscription.subscription_id, partition, lease_ms
+                )
         return sources
 
     async def fetch(
@@ -155,9 +161,9 @@ class ShareConsumer:
         """Passes the leased records to `send`, and releases those that it leaves out.
         Raises RequestRefused if the caller loses all access."""
         self._keep(sources)
-        # Every partition with a claim leases at least one record, which may have to be released.
-        fitting = max(1, limits.bytes_max // self._record_bytes)
-        limits = limits._replace(records_max=min(limits.records_max, fitting))
+        # Records that are leased but do not fit into the response would have to be released again.
+        fitting_records = max(1, limits.bytes_max // self._record_bytes)
+        limits = limits._replace(records_max=min(limits.records_max, fitting_records))
 
         def may_lease(source: FetchSource) -> bool:  # The right may have ended during the wait.
             if renaming_of(self._catalog, source.topic):
@@ -170,6 +176,7 @@ class ShareConsumer:
                 await self._fetcher.return_unsent(leased, sent.ends)
             if sent.records:
                 self._record_bytes = (sent.size_bytes + sent.records - 1) // sent.records
+            # The list of connections shows the member as a consumer, with the leases that it holds.
             for source, deliveries in leased.items():
                 polled = context.client.poll(source.topic.name, self._key)
                 for delivery in deliveries:
@@ -180,6 +187,7 @@ class ShareConsumer:
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             for name in {source.topic.name: None for source in sources}:
                 ticket.depends_on(Permission(Action.CONSUME, name, self._key))
+                # The member is listed as a consumer even while it waits for records.
                 polled = context.client.poll(name, self._key)
                 polled.group = self._group
                 polled.member_id = self._member_id
@@ -192,6 +200,6 @@ class ShareConsumer:
         for key, source in self._sources.items():
             if key not in kept and source.held:
                 kept[key] = source
-                source.is_taken_over = False
-                source.probe_at = 0
+                source.is_taken_over = False  # Another fetcher of the member may lease records.
+                source.probe_at = 0  # The next fetch asks the partition's leader at once.
         self._sources = kept

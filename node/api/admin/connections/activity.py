@@ -34,8 +34,8 @@ class PolledSource:
 
     topic: str
     subscription: str
-    used_at: float = 0.0
-    calls: int = 0
+    used_at: float = 0.0  # the loop time of the last call, or -inf if that was refused
+    calls: int = 0  # in progress
     group: str = ""
     member_id: str = ""
 
@@ -45,7 +45,8 @@ class PolledSource:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         self.calls -= 1
-        is_refused = isinstance(error, RequestRefused)  # Its names may not exist.
+        # A refused call may name a source that does not exist, which must not be listed.
+        is_refused = isinstance(error, RequestRefused)
         self.used_at = -inf if is_refused else asyncio.get_running_loop().time()
 
 
@@ -91,7 +92,7 @@ class ClientActivity:
     groups: dict[str, str] = field(default_factory=dict)  # The values are member ids.
     # The least recently used source comes first.
     sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
-    leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
+    leases: deque[PulledLease] | None = None  # None until needed; an empty deque takes 760 bytes
     # A gRPC connection has no login, so admission calls this with its first restricted user.
     claim_slot: Callable[[str], Awaitable[None]] | None = None
 
@@ -99,10 +100,11 @@ class ClientActivity:
         """Counts the bytes and records of a delivery to the client."""
         batch = delivery.batch  # Each access copies it.
         self.sent_bytes += len(batch)
-        if ranges := delivery.ranges:
+        if ranges := delivery.ranges:  # A queue has leased only these offsets of the batch.
             for leased in ranges:
                 self.delivered += leased.last - leased.first + 1
         elif batch:
+            # A dense batch has a record at each offset. Others list the places that have one.
             span = delivery.next_offset - delivery.base_offset
             self.delivered += span if is_dense(batch, span) else len(places_of(batch))
 
@@ -157,10 +159,12 @@ class ClientActivity:
 
     def held_leases(self) -> list[PulledLease]:
         """Returns each lease once, although a repeated pull has received it again."""
-        held = (one for one in self.leases or () if one.held)
-        return list(
-            {(one.subscription_id, one.partition, one.lease_id): one for one in held}.values()
-        )
+        unique = {
+            (lease.subscription_id, lease.partition, lease.lease_id): lease
+            for lease in self.leases or ()
+            if lease.held
+        }
+        return list(unique.values())
 
     def current_sources(self) -> Iterator[tuple[PolledSource, int]]:
         """Yields the sources that are in use, each with the messages that it holds."""

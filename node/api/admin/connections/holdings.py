@@ -29,6 +29,7 @@ _CONNECTIONS_PER_TURN = 250
 _GONE = ("SESSION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND")
 
 _QueuePartition = tuple[str, int]  # a subscription id and a partition
+_DeliveredCounts = dict[OpenStream, int]  # each stream, with its connection's `delivered` count
 Step = Callable[[], Awaitable[object]]
 
 
@@ -48,19 +49,19 @@ class Holdings:
         Nothing is asked about a client that held nothing and has received nothing since.
         """
         by_partition: dict[_QueuePartition, list[PulledLease]] = {}
-        streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
-        holders = (one for one in clients if one.leases or one.streams)
+        by_subscription: dict[str, _DeliveredCounts] = {}
+        holders = (client for client in clients if client.leases or client.streams)
         async for client in PacedItems(holders, _CONNECTIONS_PER_TURN):
             _add_by_partition(client.leases or (), by_partition)
             for stream in client.streams:
-                may_hold = stream.held or stream.counted_at != client.delivered
-                if stream.queue is not None and may_hold:
+                has_received_more = stream.counted_at != client.delivered
+                if stream.queue is not None and (stream.held or has_received_more):
                     subscription_id = stream.request.subscription.subscription_id
-                    streams.setdefault(subscription_id, {})[stream] = client.delivered
+                    by_subscription.setdefault(subscription_id, {})[stream] = client.delivered
         deadline = Deadline(_COUNT_TIMEOUT_S)
         steps: list[Step] = []
-        for subscription_id, open_streams in streams.items():
-            steps.append(partial(self._count_streams, subscription_id, open_streams, deadline))
+        for subscription_id, streams in by_subscription.items():
+            steps.append(partial(self._count_streams, subscription_id, streams, deadline))
         for queue_partition, leases in by_partition.items():
             steps.append(partial(self._count_leases, queue_partition, leases, deadline))
         await self.run(steps)
@@ -77,11 +78,11 @@ class Holdings:
         """Returns the steps that free the client's pulled messages and its Kafka partitions."""
         by_partition: dict[_QueuePartition, list[PulledLease]] = {}
         _add_by_partition(client.leases or (), by_partition)
-        steps: list[Step] = [
-            partial(self._release, *item, deadline) for item in by_partition.items()
-        ]
-        remove = self._groups.remove_member
-        steps += [partial(remove, escape(name), member) for name, member in client.groups.items()]
+        steps: list[Step] = []
+        for queue_partition, leases in by_partition.items():
+            steps.append(partial(self._release, queue_partition, leases, deadline))
+        for group_name, member_id in client.groups.items():
+            steps.append(partial(self._groups.remove_member, escape(group_name), member_id))
         return steps
 
     async def run(self, steps: list[Step]) -> list[RequestRefused]:
@@ -97,12 +98,18 @@ class Holdings:
         topic = None if row is None else self._router.catalog.topic(row.topic)
         return [] if topic is None else list(topic.group_ids)
 
+    def _group_id(self, subscription_id: str, partition: int) -> int | None:
+        """Returns the Raft group of one partition, or None if the catalog lacks it."""
+        group_ids = self._group_ids(subscription_id)
+        return group_ids[partition] if partition < len(group_ids) else None
+
     async def _count_streams(
-        self, subscription_id: str, streams: dict[OpenStream, int], deadline: Deadline
+        self, subscription_id: str, streams: _DeliveredCounts, deadline: Deadline
     ) -> None:
-        """Updates the streams, each given with its connection's count of delivered messages."""
-        session_ids = [one.request.consumer.session_id for one in streams]
-        held: Counter[str] = Counter()
+        """Sets `held` of each stream to the records that its session has leased in all partitions.
+        Each leader lists its sessions from the lowest to the highest id of the streams."""
+        session_ids = [stream.request.consumer.session_id for stream in streams]
+        held: Counter[str] = Counter()  # by session id
 
         async def ask(group_id: int) -> None:
             # A page begins after its token, and a prefix of an id sorts before the id.
@@ -119,39 +126,41 @@ class Holdings:
 
         if deadline.left_s():
             await ask_each(self._group_ids(subscription_id), ask)
-            for one, delivered in streams.items():
-                one.held = held[one.request.consumer.session_id]
-                one.counted_at = delivered
+            for stream, delivered in streams.items():
+                stream.held = held[stream.request.consumer.session_id]
+                stream.counted_at = delivered
 
     async def _count_leases(
         self, queue_partition: _QueuePartition, leases: list[PulledLease], deadline: Deadline
     ) -> None:
+        """Sets `held` of each lease from the leader's list. A lease that it lacks has ended."""
         subscription_id, partition = queue_partition
-        group_ids = self._group_ids(subscription_id)[partition : partition + 1]
-        after = min(one.lease_id for one in leases) - 1
-        last = max(one.lease_id for one in leases)
-        held: dict[int, int] = {}
-        while group_ids and after < last:
+        group_id = self._group_id(subscription_id, partition)
+        after = min(lease.lease_id for lease in leases) - 1
+        last = max(lease.lease_id for lease in leases)
+        held: dict[int, int] = {}  # by lease id
+        while group_id is not None and after < last:
             if not deadline.left_s():
                 return
             request = pb.ListLeasesRequest(
                 subscription=subscription_id, page_size=PAGE_SIZE_MAX, page_token=str(after)
             )
-            answer = await self._router.ask(group_ids[0], self._views.leases, request, deadline)
-            for lease in answer.leases:
-                held[lease.lease_id] = sum(one.last - one.first + 1 for one in lease.ranges)
+            answer = await self._router.ask(group_id, self._views.leases, request, deadline)
+            for listed in answer.leases:
+                held[listed.lease_id] = sum(span.last - span.first + 1 for span in listed.ranges)
             after = int(answer.next_page_token or last)
-        for one in leases:
-            one.held = held.get(one.lease_id, 0)
+        for lease in leases:
+            lease.held = held.get(lease.lease_id, 0)
 
     async def _release(
         self, queue_partition: _QueuePartition, leases: list[PulledLease], deadline: Deadline
     ) -> None:
         subscription_id, partition = queue_partition
         request = pb.ReleaseLeasesRequest(subscription=subscription_id)
-        for one in leases:
-            request.leases.add(partition=partition, lease_id=one.lease_id)
-        for group_id in self._group_ids(subscription_id)[partition : partition + 1]:
+        for lease in leases:
+            request.leases.add(partition=partition, lease_id=lease.lease_id)
+        group_id = self._group_id(subscription_id, partition)
+        if group_id is not None:
             await self._router.ask(group_id, self._views.release, request, deadline)
 
     async def _kick(

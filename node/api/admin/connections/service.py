@@ -107,17 +107,10 @@ class AdminConnections:
         """Returns the items of a page, and sets the other fields of the response."""
         Selection(request.filter, self._catalog)  # A bad filter fails here and not on each node.
         size = page_size(request.page_size)
-        if (after := after_of(request.page_token)) is not None:
-            if not _KEY.fullmatch(after):
-                raise bad_request("page_token", "is no token of this list")
-            query.after.extend(map(int, after.split()))
+        query.after.extend(_sort_key_of(request.page_token))
         query.filter.CopyFrom(request.filter)
         query.count = size + 1  # The additional item shows that there is another page.
-        node_ids = sorted(member.node_id for member in self._catalog.members())
-        if wanted := request.filter.node_id:
-            node_ids = [one for one in node_ids if self._catalog.machine_of(one) == wanted]
-            if not node_ids:
-                raise RequestRefused("NODE_NOT_FOUND", f"there is no node {wanted}")
+        node_ids = self._members_to_ask(request.filter.node_id)
         items: list[own.ConnectionPageItem] = []
         unlisted: list[pb.UnlistedNode] = []
         for answer in await ask_each(node_ids, lambda node_id: self._page(node_id, query)):
@@ -133,12 +126,24 @@ class AdminConnections:
             response.next_page_token = token_of(" ".join(map(str, items[size - 1].key)))
         return items[:size]
 
+    def _members_to_ask(self, only_node: int) -> list[int]:
+        """Returns the ids of the workers of one node, or of all nodes if `only_node` is 0."""
+        member_ids = sorted(member.node_id for member in self._catalog.members())
+        if only_node:
+            member_ids = [one for one in member_ids if self._catalog.machine_of(one) == only_node]
+            if not member_ids:
+                raise RequestRefused("NODE_NOT_FOUND", f"there is no node {only_node}")
+        return member_ids
+
     def _unlisted(self, node_id: int, workers: list[pb.UnlistedNode]) -> pb.UnlistedNode:
         """Names the node once, and its missing workers if others have answered."""
         if len(workers) >= len(self._catalog.workers_of(node_id)):
             return workers[0]
-        whys = (f"worker {worker_of(self._catalog, w.node_id)}: {w.message}" for w in workers)
-        return pb.UnlistedNode(node_id=node_id, message="; ".join(whys))
+        reasons = (
+            f"worker {worker_of(self._catalog, worker.node_id)}: {worker.message}"
+            for worker in workers
+        )
+        return pb.UnlistedNode(node_id=node_id, message="; ".join(reasons))
 
     async def _page(
         self, node_id: int, query: own.ConnectionQuery
@@ -170,9 +175,20 @@ class AdminConnections:
         if (parsed := _ID.fullmatch(connection_id)) is None:
             text = f"{connection_id[:80]!r} is not a connection id such as 2-5f3a9c-17"
             raise bad_request("connection_id", text)
-        if self._catalog.member(int(parsed[1])) is None:
+        node_id = int(parsed[1])
+        if self._catalog.member(node_id) is None:
             raise no_connection(connection_id)
-        return int(parsed[1])
+        return node_id
+
+
+def _sort_key_of(page_token: str) -> list[int]:
+    """Returns the sort key of the previous page's last item, which is empty for the first page."""
+    after = after_of(page_token)
+    if after is None:
+        return []
+    if not _KEY.fullmatch(after):
+        raise bad_request("page_token", "is no token of this list")
+    return [int(number) for number in after.split()]
 
 
 def no_connection(connection_id: str) -> RequestRefused:

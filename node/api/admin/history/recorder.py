@@ -1,6 +1,7 @@
 """Records one point of the whole cluster's history in each slot of ten seconds.
 
-Rates and latencies come from the members' counters, and backlogs from BacklogMeter.
+Rates and latencies come from the counters of the members (the worker processes of all nodes), and
+backlogs from BacklogMeter. These FINE points are rolled up into one COARSE point per minute.
 """
 
 from __future__ import annotations
@@ -56,14 +57,15 @@ class HistoryRecorder:
 
     def __post_init__(self) -> None:
         self._catalog = self.router.catalog
-        self._backlogs: BacklogMeter | None = None
-        self._recorded_slot = 0
+        self._backlogs: BacklogMeter | None = None  # exists while this member does the recording
+        self._recorded_slot = 0  # the last slot that this member has recorded
         self.cluster.calls.serve(_ACTIVITY, ActivityMeter(self.statistics).read)
 
     async def run(self) -> NoReturn:
         while True:
             slot, elapsed_ms = divmod(self.cluster.time.now_ms(), FINE.step_ms)
-            await asyncio.sleep((FINE.step_ms - elapsed_ms + 1) / 1000)
+            until_next_slot_ms = FINE.step_ms - elapsed_ms + 1
+            await asyncio.sleep(until_next_slot_ms / 1000)
             storing_members = self.store.storing_members()
             if self.cluster.node_id not in storing_members:
                 continue
@@ -101,20 +103,26 @@ class HistoryRecorder:
         await self.store.publish([point, *coarse])
 
     def _finished_minute(self, slot: int) -> list[own.HistoryPoint]:
-        """Rolls up the latest minute that has points, even if the whole cluster stopped in it."""
-        first = slot - slot % _FINE_PER_COARSE
-        earlier = range(first - 1, first - FINE.length, -1)
-        if self._recorded_slot >= first:
+        """Returns the coarse point of the latest finished minute that has fine points, unless it is
+        stored already. That minute can be long ago if the whole cluster was stopped."""
+        minute_start = slot - slot % _FINE_PER_COARSE
+        if self._recorded_slot >= minute_start:  # An earlier slot of this minute has done it.
             return []
-        last = next((one for one in earlier if self.store.get(FINE, one) is not None), None)
-        if last is None:
+        last_slot = self._last_stored_before(minute_start)
+        if last_slot is None:
             return []
-        minute = last // _FINE_PER_COARSE
+        minute = last_slot // _FINE_PER_COARSE
         if self.store.get(COARSE, minute) is not None:
             return []
-        slots = range(minute * _FINE_PER_COARSE, last + 1)
-        found = (self.store.get(FINE, one) for one in slots)
-        return [rolled_up([point for point in found if point is not None], minute)]
+        fine_slots = range(minute * _FINE_PER_COARSE, last_slot + 1)
+        stored = (self.store.get(FINE, fine_slot) for fine_slot in fine_slots)
+        return [rolled_up([point for point in stored if point is not None], minute)]
+
+    def _last_stored_before(self, slot: int) -> int | None:
+        for earlier in range(slot - 1, slot - FINE.length, -1):
+            if self.store.get(FINE, earlier) is not None:
+                return earlier
+        return None
 
 
 class ActivityMeter:
@@ -125,9 +133,9 @@ class ActivityMeter:
 
     def __init__(self, statistics: AdminStatistics) -> None:
         self._statistics = statistics
-        self._reading = pb.NodeStatistics()
+        self._reading = pb.NodeStatistics()  # the counters when `_slot` was first requested
         self._slot = -1
-        self._activity = own.MemberActivity()
+        self._activity = own.MemberActivity()  # the answer to every request for `_slot`
 
     async def read(self, request: own.HistorySlots) -> own.MemberActivity:
         now = await self._statistics.own_counters()
@@ -172,7 +180,8 @@ def figures_of(members: Sequence[own.MemberActivity]) -> dict[str, float]:
     figures: dict[str, float] = {name: value for name, value in sums.items() if value}
     for name in _HISTOGRAMS:
         histograms = [member.histograms[name] for member in members]
-        counts = list(map(sum, zip_longest(*(one.counts for one in histograms), fillvalue=0)))
+        buckets = zip_longest(*(histogram.counts for histogram in histograms), fillvalue=0)
+        counts = [sum(member_counts) for member_counts in buckets]
         for suffix, share in _QUANTILES.items():
             figures[f"{name}_{suffix}"] = _quantile_ms(histograms[0].bounds_seconds, counts, share)
     return figures

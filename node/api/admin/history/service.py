@@ -1,4 +1,9 @@
-"""Implements GetStatisticsHistory, which turns stored points (see points.py) into time series."""
+"""Implements GetStatisticsHistory, which turns stored points (see points.py) into time series.
+
+A *point* has the figures of one time *slot*, grouped by *scope*: the cluster, a node, a topic or a
+subscription. The FINE tier has an hour of short slots, and the COARSE tier a day of longer ones.
+A figure that a scope lacks is 0, and one that could not be measured is UNKNOWN.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 RANGE_MS = FINE.step_ms * FINE.length
 RANGE_MS_MAX = COARSE.step_ms * COARSE.length
-VALUES_MAX = 360
+VALUES_MAX = 360  # in a series; beyond that, each value combines several slots
 
 _FETCH_TIMEOUT_S = 4.0
 _SLOTS_PER_TURN = 20
@@ -29,6 +34,24 @@ _SUMMED = ("backlog_records", "leased_records")
 
 # Returns the figures of a point that a request asks for, or None if the point lacks them.
 Selection = Callable[[HistoryPoint], Mapping[str, float] | None]
+
+
+class _SeriesTable:
+    """Builds a series for each figure. All have one value for each time step added so far."""
+
+    def __init__(self) -> None:
+        self.series: dict[str, list[float]] = {}
+        self.is_recorded: list[bool] = []  # whether each step had any point
+
+    def add_step(self, slot_figures: list[Mapping[str, float]]) -> None:
+        """Appends to each series one value, which combines the figures of the step's slots."""
+        names = {name for figures in slot_figures for name in figures}
+        for name in names - self.series.keys():  # A new series needs values for the earlier steps.
+            self.series[name] = [0.0 if recorded else UNKNOWN for recorded in self.is_recorded]
+        for name, values in self.series.items():
+            slot_values = [figures.get(name, 0.0) for figures in slot_figures]
+            values.append(points.combined(name, slot_values))
+        self.is_recorded.append(bool(slot_figures))
 
 
 class AdminHistory:
@@ -62,34 +85,26 @@ class AdminHistory:
         )
         if (select := self._selection(request, call)) is None:
             return response
-        await self._store.fetch(
-            tier, slots, Deadline(min(_FETCH_TIMEOUT_S, Deadline.of(call).left_s() / 2))
-        )
-        series: dict[str, list[float]] = {}
-        absent: list[float] = []  # These are the values of a figure that has not appeared yet.
+        timeout_s = min(_FETCH_TIMEOUT_S, Deadline.of(call).left_s() / 2)
+        await self._store.fetch(tier, slots, Deadline(timeout_s))
+        table = _SeriesTable()
         for first in range(0, len(slots), slots_per_value):
-            stored = (
-                self._store.get(tier, slot) for slot in slots[first : first + slots_per_value]
-            )
+            step_slots = slots[first : first + slots_per_value]
+            stored = (self._store.get(tier, slot) for slot in step_slots)
             selected = (select(point) for point in stored if point is not None)
-            rows = [row for row in selected if row is not None]
-            for name in {name for row in rows for name in row} - series.keys():
-                series[name] = absent.copy()
-            for name, values in series.items():
-                values.append(points.combined(name, [row.get(name, 0.0) for row in rows]))
-            absent.append(0.0 if rows else UNKNOWN)
-            if first % _SLOTS_PER_TURN < slots_per_value:
+            table.add_step([figures for figures in selected if figures is not None])
+            if first % _SLOTS_PER_TURN < slots_per_value:  # once in every _SLOTS_PER_TURN slots
                 await asyncio.sleep(0)
-        response.is_recorded.extend(value != UNKNOWN for value in absent)
-        for name in sorted(series):
-            response.series.add(name=name, values=series[name])
+        response.is_recorded.extend(table.is_recorded)
+        for name in sorted(table.series):
+            response.series.add(name=name, values=table.series[name])
         return response
 
     def _selection(self, request: pb.GetStatisticsHistoryRequest, call: Call) -> Selection | None:
         """Returns the function that picks the requested figures from a point, or None if the
         resource does not exist or the caller may not describe it."""
         if not request.topic:
-            if call.may_list(None):
+            if call.may_list(None):  # The caller may describe the whole cluster.
                 scope = f"{points.NODE}{request.node_id}" if request.node_id else points.CLUSTER
                 return partial(_figures, scope=scope)
             return None if request.node_id else self._sums(call, None)
@@ -142,6 +157,7 @@ class AdminHistory:
 
 
 def _figures(point: HistoryPoint, scope: str) -> Mapping[str, float] | None:
+    """Returns None if the point has left the scope out, and no figures if they were all 0."""
     if scope in point.scopes:
         return dict(point.scopes[scope].values)
     return None if points.is_omitted(point, scope) else {}
@@ -159,7 +175,12 @@ def _subscription_figures(point: HistoryPoint, number: int) -> Mapping[str, floa
 
 def _since(created_at_ms: int, select: Selection) -> Selection:
     """Leaves a gap, instead of zeros, for the time before something existed."""
-    return lambda point: select(point) if (point.slot + 1) * point.step_ms > created_at_ms else None
+
+    def select_if_created(point: HistoryPoint) -> Mapping[str, float] | None:
+        slot_end_ms = (point.slot + 1) * point.step_ms
+        return select(point) if slot_end_ms > created_at_ms else None
+
+    return select_if_created
 
 
 def _check(request: pb.GetStatisticsHistoryRequest) -> None:

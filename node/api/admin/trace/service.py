@@ -53,21 +53,9 @@ class AdminTraces:
         traces = await ask_each(
             positions, lambda position: tracer.trace(topic, *position, request.subscription)
         )
-        # Dead letters and redriven copies have originals, each of which is traced once.
-        originals: dict[tuple[int, int, int], tuple[Topic, int, int]] = {}
-        for candidates in await ask_each(traces, tracer.originals_of):
-            for source, partition, offset in candidates:
-                is_traced = source.number == topic.number and (partition, offset) in positions
-                if not is_traced:
-                    originals[source.number, partition, offset] = source, partition, offset
-
-        async def trace_original(original: tuple[Topic, int, int]) -> pb.RecordTrace:
-            source, partition, offset = original
-            subscription = request.subscription if source.number == topic.number else ""
-            return await tracer.trace(source, partition, offset, subscription)
-
+        originals = await _trace_originals(tracer, traces, topic, positions, request.subscription)
         response.traces.extend(traces)
-        response.originals.extend(await ask_each(list(originals.values()), trace_original))
+        response.originals.extend(originals)
         _shorten(response)
         return response
 
@@ -78,6 +66,8 @@ class AdminTraces:
         response: pb.TraceRecordResponse,
         deadline: Deadline,
     ) -> list[_Position]:
+        """Returns one page of the records with the request's key or dedup id. It notes in
+        `response` which ranges were scanned, and the token of the next page."""
         scan = own.ScanRequest(
             records_max=RECORDS_PER_PAGE,
             bytes_max=BYTES_PER_PAGE,
@@ -94,7 +84,9 @@ class AdminTraces:
         else:
             scan.dedup_id = request.dedup_id
             if not request.page_token:
-                positions = await self._look_up(topic, partitions, scan, response, deadline)
+                positions = await self._find_in_dedup_windows(
+                    topic, partitions, scan, response, deadline
+                )
                 if positions:
                     return positions
         answers = await scan_page(
@@ -109,7 +101,7 @@ class AdminTraces:
         )
         return [(one.range.partition, offset) for one in answers for offset in one.offsets]
 
-    async def _look_up(
+    async def _find_in_dedup_windows(
         self,
         topic: Topic,
         partitions: list[int],
@@ -117,7 +109,10 @@ class AdminTraces:
         response: pb.TraceRecordResponse,
         deadline: Deadline,
     ) -> list[_Position]:
-        """Returns the matches in the deduplication windows, unless they exceed one page."""
+        """Looks for the dedup id among the ids that the leaders remember, which avoids a scan.
+
+        Returns nothing if there is no match or more than one page, so that the caller scans.
+        """
         request = own.ScanRequest(dedup_id=scan.dedup_id, window_only=True)
         within = Deadline(min(_DEDUP_LOOKUP_TIMEOUT_S, deadline.left_s() / 3))
 
@@ -136,6 +131,31 @@ class AdminTraces:
         response.from_dedup_window = True
         response.scanned.extend(one.range for one in answers if one.range.HasField("error"))
         return found
+
+
+async def _trace_originals(
+    tracer: Tracer,
+    traces: list[pb.RecordTrace],
+    topic: Topic,
+    traced_positions: list[_Position],
+    subscription: str,
+) -> list[pb.RecordTrace]:
+    """Traces, once each, the records from which the dead letters and redriven copies among
+    `traces` were made. The positions and the subscription refer to `topic`."""
+    originals: dict[tuple[int, _Position], tuple[Topic, int, int]] = {}
+    for candidates in await ask_each(traces, tracer.originals_of):
+        for source, partition, offset in candidates:
+            position = partition, offset
+            is_traced = source.number == topic.number and position in traced_positions
+            if not is_traced:
+                originals[source.number, position] = source, partition, offset
+
+    async def trace_original(original: tuple[Topic, int, int]) -> pb.RecordTrace:
+        source, partition, offset = original
+        only_subscription = subscription if source.number == topic.number else ""
+        return await tracer.trace(source, partition, offset, only_subscription)
+
+    return await ask_each(list(originals.values()), trace_original)
 
 
 def _check(request: pb.TraceRecordRequest) -> None:
