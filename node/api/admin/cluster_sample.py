@@ -32,7 +32,10 @@ _TOPIC_SUMS = (
     *("under_replicated_partitions", "record_count", "appended_records"),
     *("stored_bytes", "remote_bytes"),
 )
+# These figures of a subscription are merged by their maximum, and all others by their sum.
 _MAXIMA = ("last_removed_at_ms", "oldest_unsettled_ms", "consumers", "dead_letter_wait_reason")
+
+_CountedShare = tuple[int, own.SubscriptionShare]  # with the number of partitions that it covers
 
 
 @dataclass(slots=True)
@@ -53,7 +56,8 @@ class ClusterSample:
 
     @property
     def has_unread(self) -> bool:
-        """Whether a leader skipped partitions, as a new leader of many parked instances does."""
+        """Whether a partition has a leader but was not reported. That happens when a new leader has
+        many shared topics to read from disk."""
         return self.totals.unreported_partitions - self.omitted > self.totals.leaderless_partitions
 
 
@@ -64,7 +68,7 @@ async def merge_samples(
 ) -> ClusterSample:
     """Returns an entry for each surveyed topic, whether or not a leader reported it, and for each
     other one that was reported. `only` takes the place of the surveyed topics."""
-    shares: dict[int, list[own.TopicShare]] = {}
+    shares: dict[int, list[own.TopicShare]] = {}  # by topic number
     for sample in samples:
         for share in sample.topics:
             shares.setdefault(share.number, []).append(share)
@@ -73,31 +77,24 @@ async def merge_samples(
     pace = WorkPace()
     dead_letters = _DeadLetterTargets(router.catalog)
     topics = await surveyed_topics(router.catalog) if only is None else only
-    others = sorted(shares.keys() - {topic.number for topic in topics})
-    for topic in chain(topics, filter(None, map(router.catalog.topic, others))):
-        own_shares = shares.get(topic.number, [])
-        merged.topics.append(_topic(router, topic, own_shares))
-        parts: dict[int, list[tuple[int, own.SubscriptionShare]]] = {}
-        for share in own_shares:
-            for part in share.subscriptions:
-                parts.setdefault(part.number, []).append((len(share.partitions), part))
+    other_numbers = sorted(shares.keys() - {topic.number for topic in topics})
+    other_topics = filter(None, map(router.catalog.topic, other_numbers))
+    for topic in chain(topics, other_topics):
+        topic_shares = shares.get(topic.number, [])
+        merged.topics.append(_topic(router, topic, topic_shares))
+        by_subscription = _by_subscription(topic_shares)
         rows = router.catalog.consuming_subscriptions(topic.number)
         extra_cost = _SHARED_COST if topic.is_shared else 0
         merged.cost += (1 + topic.partitions) * (1 + len(rows)) + extra_cost
         await pace.spend(_ITEM_US * (1 + extra_cost))
         for row in rows:
-            own_parts = parts.get(row.number, [])
-            merged.subscriptions.append(_subscription(router.catalog, topic, row, own_parts))
-            await dead_letters.add_source(row, merged.subscriptions[-1])
+            figures = _subscription(router.catalog, topic, row, by_subscription.get(row.number, []))
+            merged.subscriptions.append(figures)
+            await dead_letters.add_source(row, figures)
             await pace.spend(_ITEM_US)
-        await pace.count_item(len(topics) + len(others))
-    for one in merged.topics:
-        dead_letters.classify(one)
-    await asyncio.sleep(0)
-    targets = {one.name for one in merged.topics if one.is_dead_letter_topic}
-    if targets:
-        async for subscription in PacedItems(merged.subscriptions, 10 * ITEMS_PER_TURN):
-            subscription.is_dead_letter_queue = subscription.topic in targets
+        await pace.count_item(len(topics) + len(other_numbers))
+    await _mark_dead_letter_targets(merged, dead_letters)
+    # A sort cannot yield to the event loop, so each gets a turn of its own.
     await asyncio.sleep(0)
     merged.topics.sort(key=_topic_rank)
     await asyncio.sleep(0)
@@ -106,6 +103,27 @@ async def merge_samples(
     if only is None and not is_surveyed(router.catalog):
         _count_omitted(merged, router.catalog)
     return merged
+
+
+def _by_subscription(shares: Sequence[own.TopicShare]) -> dict[int, list[_CountedShare]]:
+    """Regroups the nodes' shares of one topic by subscription number."""
+    parts: dict[int, list[_CountedShare]] = {}
+    for share in shares:
+        for part in share.subscriptions:
+            parts.setdefault(part.number, []).append((len(share.partitions), part))
+    return parts
+
+
+async def _mark_dead_letter_targets(
+    sample: ClusterSample, dead_letters: _DeadLetterTargets
+) -> None:
+    for topic in sample.topics:
+        dead_letters.classify(topic)
+    await asyncio.sleep(0)
+    targets = {topic.name for topic in sample.topics if topic.is_dead_letter_topic}
+    if targets:
+        async for subscription in PacedItems(sample.subscriptions, 10 * ITEMS_PER_TURN):
+            subscription.is_dead_letter_queue = subscription.topic in targets
 
 
 def _count_omitted(sample: ClusterSample, catalog: TopicCatalog) -> None:
@@ -183,6 +201,7 @@ def _topic(
         merged.withheld_records = sum(one.withheld_records for one in held_back)
         oldest = max(held_back, key=lambda one: one.blocking_transaction.age_ms)
         merged.blocking_transaction.CopyFrom(oldest.blocking_transaction)
+    # This is an upper bound, the unsettled records, which `classify` may reduce.
     merged.dead_letter_records = merged.record_count - sum(one.settled_records for one in shares)
     return merged
 
@@ -191,15 +210,16 @@ def _subscription(
     catalog: TopicCatalog,
     topic: Topic,
     row: Subscription,
-    parts: Sequence[tuple[int, own.SubscriptionShare]],
+    parts: Sequence[_CountedShare],
 ) -> pb.SubscriptionStatistics:
-    """Merges a subscription's shares, each paired with the number of partitions that it covers."""
+    """Merges the nodes' shares of one subscription."""
+    reported_partitions = sum(partitions for partitions, _ in parts)
     merged = pb.SubscriptionStatistics(
         topic=topic.name,
         name=row.name,
         kind=pb.SubscriptionKind.Name(row.kind),
-        is_partial=sum(partitions for partitions, _ in parts) < topic.partitions,
-        is_unknown=not any(partitions for partitions, _ in parts),
+        is_partial=reported_partitions < topic.partitions,
+        is_unknown=reported_partitions == 0,
         is_read_only=catalog.why_read_only(topic) is not None,
     )
     for _, part in parts:
@@ -221,6 +241,7 @@ def _subscription(
 
 
 def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, str]:
+    """Returns a sort key that puts the worst problems first, and then the largest topics."""
     return (
         -topic.leaderless_partitions,
         -topic.under_replicated_partitions,
@@ -239,8 +260,9 @@ def _subscription_rank(one: pb.SubscriptionStatistics) -> tuple[int, int, str, s
 class _DeadLetterTargets:
     """Decides which topics hold dead letters. Add every source before calling `classify`.
 
-    An exchange may route to ordinary work queues. A target therefore counts no more dead letters
-    than its sources have given up, and expiry in a queue without consumers is a delay, no failure.
+    An exchange may route to ordinary work queues, so a target counts no more dead letters than its
+    sources have given up. A *delay queue* has no consumers, and passes its messages on to a *delay
+    target* when they expire. Those messages have not failed.
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
@@ -269,7 +291,7 @@ class _DeadLetterTargets:
         for name in targets:
             self._delayed[name] += delayed
             if failed or not is_delaying:
-                self._failed[name] += failed
+                self._failed[name] += failed  # Even adding 0 marks it as a dead-letter target.
         await self._pace.spend(len(targets))
 
     def classify(self, topic: pb.TopicStatistics) -> None:

@@ -1,5 +1,8 @@
 """Validates a Redrive request and starts its operation, which RedriveCoordinator carries out.
 
+A redrive sends the records of a dead-letter topic back to their *sources*, the queues that gave
+them up, or discards them.
+
 A *move* is a redrive that empties a queue, or has another destination than the sources of its
 records. A *selection* names the records by position or by their exact reason.
 """
@@ -70,37 +73,41 @@ class AdminRedrives:
         else:
             topic = await self.access.topic(request.dead_letter_topic, None, deadline)
         require_writable(self.access.catalog, topic.number)
-        wanted = pb.RedriveRequest()
-        wanted.CopyFrom(request)
-        wanted.dead_letter_topic = topic.name
+        resolved = pb.RedriveRequest()  # the request with full names, as the operation stores it
+        resolved.CopyFrom(request)
+        resolved.dead_letter_topic = topic.name
         if request.source_topic:
-            wanted.source_topic = full_name(request.source_topic)
+            resolved.source_topic = full_name(request.source_topic)
         elif request.source_subscription:
             raise bad_request("source_topic", "is required with source_subscription")
         # A redrive that does not write to the source needs no right on it, and must not reveal
         # whether it exists.
-        is_hidden = not call.may_list(wanted.source_topic, request.source_subscription or None)
-        is_checked = not (request.discard or is_hidden)
-        if request.source_subscription and is_checked:
-            wanted_id = request.source_subscription_id or None
-            await self.access.subscription(
-                request.source_topic, request.source_subscription, wanted_id, deadline
-            )
-        elif request.source_topic and is_checked:
-            await self.access.topic(request.source_topic, None, deadline)
-        steps_total = await self._prepare_move(topic, wanted, deadline)
-        if wanted.ByteSize() > REDRIVE_BYTES_MAX:
+        is_hidden = not call.may_list(resolved.source_topic, request.source_subscription or None)
+        if not (request.discard or is_hidden):
+            await self._require_source(request, deadline)
+        steps_total = await self._prepare_move(topic, resolved, deadline)
+        if resolved.ByteSize() > REDRIVE_BYTES_MAX:
             text = (
-                f"has {wanted.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
+                f"has {resolved.ByteSize()} bytes with all filters, {REDRIVE_BYTES_MAX} are allowed"
             )
             raise bad_request("key", text)
         start = c.StartOperation(
             kind=OperationKind.REDRIVE,
             owner=topic.number,
-            arguments=encode_arguments(wanted) + authorship,
+            arguments=encode_arguments(resolved) + authorship,
             steps_total=steps_total,
         )
         return pb.RedriveResponse(operation=await self.operations.start(start, deadline))
+
+    async def _require_source(self, request: pb.RedriveRequest, deadline: Deadline) -> None:
+        """Raises RequestRefused if the request names a source that does not exist."""
+        if request.source_subscription:
+            subscription_id = request.source_subscription_id or None
+            await self.access.subscription(
+                request.source_topic, request.source_subscription, subscription_id, deadline
+            )
+        elif request.source_topic:
+            await self.access.topic(request.source_topic, None, deadline)
 
     async def _selected_topic(self, request: pb.RedriveRequest, deadline: Deadline) -> Topic:
         """Validates a selection and returns its dead-letter topic."""
@@ -156,17 +163,24 @@ class AdminRedrives:
             await self._queue(wanted.destination_topic, wanted.destination_subscription, deadline)
         if not wanted.subscription:
             return 0
-        row = await self._queue(topic.name, wanted.subscription, deadline)
+        queue = await self._queue(topic.name, wanted.subscription, deadline)
+        self._refuse_concurrent_redrive(topic)
+        count = await self._count_unsettled(topic, queue, deadline)
+        return min(count, wanted.max_records or count)
+
+    def _refuse_concurrent_redrive(self, topic: Topic) -> None:
         for running in self.access.catalog.running_operations():
             if running.kind == OperationKind.REDRIVE and running.owner == topic.number:
                 text = f"{running.operation_id} is moving records of {topic.name}"
                 raise RequestRefused("OPERATION_CONFLICT", f"{text}: wait for it, or cancel it")
-        describe = pb.DescribeSubscriptionRequest(name=row.subscription_id)
+
+    async def _count_unsettled(self, topic: Topic, queue: Subscription, deadline: Deadline) -> int:
+        """Counts a queue's records in the partitions that answer in time."""
+        describe = pb.DescribeSubscriptionRequest(name=queue.subscription_id)
         within = Deadline(min(_COUNT_TIMEOUT_S, deadline.left_s() / 2))
         answers = await self.router.ask_all(topic.group_ids, self.views.describe, describe, within)
-        found = (one for one in answers if not isinstance(one, RequestRefused))
-        count = sum(one.backlog_records + one.leased_records for one in found)
-        return min(count, wanted.max_records or count)
+        partitions = (answer for answer in answers if not isinstance(answer, RequestRefused))
+        return sum(partition.backlog_records + partition.leased_records for partition in partitions)
 
     async def _queue(self, topic: str, name: str, deadline: Deadline) -> Subscription:
         _, row = await self.access.subscription(topic, name, None, deadline)
@@ -189,13 +203,14 @@ async def sources_of(
         rows = catalog.queues_of(topic.number) if topic else []
         return any(dead_letter_topic in finder.targets_of(row) for row in rows)
 
-    if is_surveyed(catalog):
+    if is_surveyed(catalog):  # The cluster has few enough topics to visit them all.
         topics = PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
         names = [topic.name async for topic in topics if is_source(topic)]
         if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
             return names
-    sources = dict[str, None]()
-    room = SOURCES_BYTES_MAX
+    # Otherwise, the dead letters themselves name the candidates.
+    sources = dict[str, None]()  # an ordered set
+    bytes_left = SOURCES_BYTES_MAX
     request = pb.SummarizeDeadLettersRequest(dead_letter_topic=dead_letter_topic)
     within = Deadline(min(_SEARCH_TIMEOUT_S, Deadline.of(call).left_s() / 4))
     while True:
@@ -203,10 +218,10 @@ async def sources_of(
         async for name in PacedItems([one.source_topic for one in page.groups], _TOPICS_PER_TURN):
             is_new = name not in sources and is_source(catalog.topic_by_name(name))
             if is_new:
-                room -= _stored_bytes(name)
-                if room >= 0:
+                bytes_left -= _stored_bytes(name)
+                if bytes_left >= 0:
                     sources[name] = None
-        if room < 0 or not (page.next_page_token and within.left_s()):
+        if bytes_left < 0 or not page.next_page_token or not within.left_s():
             return list(sources) or [dead_letter_topic]  # An empty list would allow any topic.
         request.page_token = page.next_page_token
 
@@ -216,4 +231,5 @@ def _stored_bytes(name: str) -> int:
 
 
 async def _confirm(request: Empty) -> Empty:
+    """Answers _KNOWS_SELECTIONS. An older node lacks the method, and answers UNIMPLEMENTED."""
     return request

@@ -1,4 +1,9 @@
-"""Implements SetTransferLimit, and the part of GetCluster that shows catch-ups and uploads."""
+"""Implements SetTransferLimit, and the part of GetCluster that shows transfers.
+
+A transfer is a *catch-up*, which sends a partition's data to a replica that lacks it, or an upload
+to the remote store. Each worker makes its `own_report`, `add_up_workers` merges those of a node,
+and `complete` adds the totals of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ TRANSFER_BYTES_PER_S_MIN = 64 << 10
 TRANSFERS_SHOWN_MAX = 20
 _BYTES_PER_S_MAX = 1 << 50
 _GROUPS_AT_ONCE = 1_000
+_REMAINING_MS_MAX = 1 << 53  # A JSON number is exact up to here.
 _KINDS = {
     TransferKind.CATCH_UP: pb.TRANSFER_KIND_CATCH_UP,
     TransferKind.UPLOAD: pb.TRANSFER_KIND_UPLOAD,
@@ -89,17 +95,19 @@ class AdminTransfers:
             uploads=_message(transfers.progress(TransferKind.UPLOAD)),
         )
         fastest = nlargest(
-            TRANSFERS_SHOWN_MAX, transfers.running(), key=lambda one: one.progress().bytes_per_s
+            TRANSFERS_SHOWN_MAX,
+            transfers.running(),
+            key=lambda transfer: transfer.progress().bytes_per_s,
         )
-        for one in fastest:
-            row = self._catalog.group(one.group_id)
-            topic = self._catalog.topic(row.owner) if row else None
+        for transfer in fastest:
+            group = self._catalog.group(transfer.group_id)
+            topic = self._catalog.topic(group.owner) if group else None
             report.running.add(
-                kind=_KINDS[one.kind],
+                kind=_KINDS[transfer.kind],
                 topic=topic.name if topic else "",
-                partition=row.partition if row else 0,
-                progress=_message(one.progress()),
-                is_urgent=one.is_urgent,
+                partition=group.partition if group else 0,
+                progress=_message(transfer.progress()),
+                is_urgent=transfer.is_urgent,
             )
         pending = await self._pending_moves() if self._catalog.running_operations() else None
         if pending:
@@ -113,23 +121,27 @@ class AdminTransfers:
         not decided yet, so every partition counts with the same probability.
         """
         catalog = self._catalog
-        added = sum(
+        moves_to_new_nodes = sum(
             operation.steps_total - operation.steps_done
             for operation in catalog.running_operations()
             if operation.kind == OperationKind.ADD_NODE
         )
-        share = max(0, added - len(catalog.unsettled_groups())) / max(1, catalog.partition_count)
-        count = 0.0
-        size = 0.0
+        moves_not_begun = max(0, moves_to_new_nodes - len(catalog.unsettled_groups()))
+        move_probability = moves_not_begun / max(1, catalog.partition_count)
+        expected_moves = 0.0
+        expected_bytes = 0.0
         async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
             row = catalog.group(group.group_id) if group.is_leader else None
             if row is not None and (topic := catalog.topic(row.owner)) is not None:
-                moves = max(share, topic.replication_factor - self._staying(row))
-                count += moves
-                size += moves * (group.log.log_bytes + group.snapshots.usage.live_bytes())
-        if not round(count):
+                missing_replicas = topic.replication_factor - self._staying(row)
+                moves = max(move_probability, missing_replicas)
+                expected_moves += moves
+                expected_bytes += moves * (group.log.log_bytes + group.snapshots.usage.live_bytes())
+        if not round(expected_moves):
             return None
-        return pb.TransferProgress(total_bytes=round(size), waiting_partitions=round(count))
+        return pb.TransferProgress(
+            total_bytes=round(expected_bytes), waiting_partitions=round(expected_moves)
+        )
 
     def _staying(self, row: CatalogGroup) -> int:
         """Counts the group's replicas whose nodes may keep them."""
@@ -144,9 +156,9 @@ class AdminTransfers:
         if parts := _parts(reports, "catch_ups") + _parts(reports, "pending_moves"):
             response.catch_ups.CopyFrom(_sum(parts))
         for report in reports:
-            for at in reversed(range(len(report.running))):
-                if not call.may_list(report.running[at].topic or None):
-                    del report.running[at]
+            for index in reversed(range(len(report.running))):
+                if not call.may_list(report.running[index].topic or None):
+                    del report.running[index]
 
 
 def add_up_workers(node: pb.NodeInfo, workers: Sequence[pb.NodeInfo]) -> None:
@@ -194,7 +206,9 @@ def _message(progress: TransferProgress | None) -> pb.TransferProgress | None:
         done_bytes=progress.done_bytes,
         total_bytes=progress.total_bytes,
         bytes_per_s=round(progress.bytes_per_s),
-        remaining_ms=None if remaining_s is None else min(round(remaining_s * 1000), 1 << 53),
+        remaining_ms=None
+        if remaining_s is None
+        else min(round(remaining_s * 1000), _REMAINING_MS_MAX),
         running_partitions=progress.running,
         waiting_partitions=progress.waiting,
     )

@@ -4,7 +4,12 @@ As in Kafka, an entry refuses only the action that it names, and `admin` refuses
 `admin` stands for many narrower actions, so a deny of any of them refuses it.
 
 A *denied source* is the resource of an entry that denies `consume`, as source_recorder.py stores it
-in the topics that have received messages from that resource.
+in the topics that have received messages from that resource. It has one of these forms:
+
+- a topic pattern, optionally with SUBSCRIPTION_SEPARATOR and a subscription;
+- ANY_SOURCE, which every deny of `consume` on topics refuses;
+- one of those with MAPPING_SEPARATOR and the MQTT filter through which the messages came;
+- the resource of an entry on MQTT topics.
 """
 
 from __future__ import annotations
@@ -48,8 +53,9 @@ class DenyRules:
         self.unreadable = unreadable_patterns(rules)
         rules = [*rules, *dict.fromkeys(channel_rules.on_stored_messages(rules))]
         self._catalog = catalog
-        self._on_cluster = {rule.action for rule in rules if not rule.topic}
+        self._on_cluster = {rule.action for rule in rules if not rule.topic}  # denied actions
         self._index = RuleIndex([rule for rule in rules if rule.topic])
+        # Each entry on topics, once for each spelling of its name or pattern.
         self._on_topics = [
             (name, rule)
             for rule in rules
@@ -59,9 +65,12 @@ class DenyRules:
         self._limits_producing = any(
             rule.action in _REFUSING[Action.PRODUCE] for _, rule in self._on_topics
         )
-        self._harmless: set[tuple[str, str]] = set()  # These exchanges lead to nothing denied.
+        # The exchanges, by namespace and name, that are known to lead to nothing denied.
+        self._harmless: set[tuple[str, str]] = set()
 
     def refuses(self, permission: Permission) -> bool:
+        """Checks the permission's effects (what else its request amounts to), then its own
+        resource, and last the destinations of the exchange to which it would forward."""
         action = permission.action
         topic = permission.topic
         refusing = _REFUSING[action]
@@ -73,15 +82,16 @@ class DenyRules:
         if (name := permission.transactional_id) is not None:
             return any(rule.action in refusing for rule in self._index.matching_id(name))
         subscription = permission.subscription
+        # A Kafka group's subscriptions have its name, so its entries apply to them.
         if subscription and not refusing.isdisjoint(self._on_group(subscription)):
             return True
         if topic is None:
             return not refusing.isdisjoint(self._on_cluster)
-        is_on_all = subscription == ALL_SUBSCRIPTIONS or (
-            action is Action.ADMIN and not subscription
-        )
+        administers_topic = action is Action.ADMIN and not subscription
+        needs_all_subscriptions = subscription == ALL_SUBSCRIPTIONS or administers_topic
         for rule in self._on_topic(topic, permission.alias):
-            if rule.action in refusing and (is_on_all or rule.subscription in ("", subscription)):
+            is_in_scope = needs_all_subscriptions or rule.subscription in ("", subscription)
+            if rule.action in refusing and is_in_scope:
                 return True
         return permission.exchange is not None and self._leads_to_denied(*permission.exchange)
 
@@ -126,6 +136,7 @@ class DenyRules:
         return any(rule.action in _REFUSING[action] and not rule.subscription for rule in rules)
 
     def _on_group(self, key: str) -> Iterable[Action]:
+        """Returns the actions that are denied on the Kafka group with this escaped name."""
         groups = self._index.groups
         if key == ALL_SUBSCRIPTIONS:
             return groups.actions
@@ -149,27 +160,29 @@ class DenyRules:
         if not self._limits_producing or (namespace, first) in self._harmless:
             return False
         catalog = self._catalog
-        names = [first]
+        exchanges = [first]
         seen = {first}
-        count = 0
-        for name in names:  # The list grows.
+        visited_bindings = 0
+        for name in exchanges:  # a breadth-first search, which appends to the list
             if (namespace, name) in self._harmless:
                 continue
-            resource = f"{namespace}/{'*' if name == DEFAULT_EXCHANGE else escape(name)}"
+            # The default exchange reaches every queue of the namespace.
+            pattern = "*" if name == DEFAULT_EXCHANGE else escape(name)
+            resource = f"{namespace}/{pattern}"
             bindings = catalog.bindings_from(namespace, name).values()
-            count += len(bindings) or 1
-            if count > FORWARDING_BINDINGS_MAX:
+            visited_bindings += len(bindings) or 1
+            if visited_bindings > FORWARDING_BINDINGS_MAX:
                 return True
             if self.refuses(Permission(Action.PRODUCE, resource)):
                 return True
             if any(self._refuses_queue(one.queue_key) for one in bindings if one.queue_key):
                 return True
-            following = {one.destination for one in bindings if not one.queue_key}
+            next_exchanges = {one.destination for one in bindings if not one.queue_key}
             if (exchange := catalog.exchange(namespace, name)) is not None:
-                following.update(alternates_of(catalog, exchange))
-            names += following - seen
-            seen |= following
-        self._harmless.update((namespace, name) for name in names)
+                next_exchanges.update(alternates_of(catalog, exchange))
+            exchanges += next_exchanges - seen
+            seen |= next_exchanges
+        self._harmless.update((namespace, name) for name in exchanges)
         return False
 
     def _refuses_queue(self, key: str) -> bool:
@@ -179,15 +192,16 @@ class DenyRules:
 
 
 def spellings(resource: str) -> set[str]:
-    """Returns a stored name together with the forms in which clients know it."""
+    """Returns a stored name together with the forms in which clients know it: unescaped, and
+    without a storage suffix."""
     namespace, _, stored = resource.partition("/")
     name = readable_start(stored)
     forms = {resource, f"{namespace}/{name}"}
-    plain = _STORAGE_SUFFIX.sub("", name)
-    if plain and plain != name:
-        forms.add(f"{namespace}/{plain}")
+    unsuffixed = _STORAGE_SUFFIX.sub("", name)
+    if unsuffixed and unsuffixed != name:
+        forms.add(f"{namespace}/{unsuffixed}")
         if is_short_name(stored):
-            forms.add(f"{namespace}/{escape(plain)}")
+            forms.add(f"{namespace}/{escape(unsuffixed)}")
     return forms
 
 

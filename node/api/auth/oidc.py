@@ -29,6 +29,7 @@ KEYS_REFRESH_S = 300.0
 FETCH_INTERVAL_S_MIN = 5.0  # Tokens with unknown key ids must not flood the issuer.
 CLOCK_LEEWAY_S = 30
 GROUPS_MAX = 200
+_EXPIRES_AT_MS_MAX = 2**53 - 1  # the largest integer that is safe in JSON
 # Symmetric algorithms are excluded, because anyone who can read the key set could sign with them.
 _ALGORITHMS = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -68,8 +69,8 @@ class OidcVerifier:
         """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""
         try:
             async with self._decoding:
-                algorithm, named = await asyncio.to_thread(_algorithm_and_key_id, token)
-            key_id = await self._key_id(named)
+                algorithm, claimed_id = await asyncio.to_thread(_algorithm_and_key_id, token)
+            key_id = await self._key_id(claimed_id)
             key = self._keys[key_id]
             async with self._decoding:
                 claims = await asyncio.to_thread(self._decode, token, key, algorithm)
@@ -78,25 +79,31 @@ class OidcVerifier:
         except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise RequestRefused("UNAUTHENTICATED", f"the JWT is invalid: {error}") from None
 
-    async def _key_id(self, named: str) -> str:
-        if self._find(named) is None and not await self._fetch() and self._find(named) is None:
-            raise RequestRefused(
-                "THROTTLED",
-                "the JWT's signing key is unknown, and the issuer's keys could not be fetched now",
-                retry_after_ms=1_000,
-            )
-        key_id = self._find(named)
+    async def _key_id(self, claimed_id: str) -> str:
+        """Returns the id of a token's signing key, and fetches the keys if it is unknown."""
+        if self._find(claimed_id) is None:
+            are_keys_current = await self._fetch()
+            # A concurrent fetch may have brought the key, even if this one was skipped.
+            if not are_keys_current and self._find(claimed_id) is None:
+                raise RequestRefused(
+                    "THROTTLED",
+                    "the JWT's signing key is unknown,"
+                    " and the issuer's keys could not be fetched now",
+                    retry_after_ms=1_000,
+                )
+        key_id = self._find(claimed_id)
         if key_id is None:
             raise jwt.InvalidKeyError("its signing key is not among the issuer's keys")
         return key_id
 
-    def _find(self, named: str) -> str | None:
-        if not named and len(self._keys) == 1:
+    def _find(self, claimed_id: str) -> str | None:
+        """A token may omit its key id if the issuer has only one key."""
+        if not claimed_id and len(self._keys) == 1:
             return next(iter(self._keys))
-        return named if named in self._keys else None
+        return claimed_id if claimed_id in self._keys else None
 
     async def _fetch(self) -> bool:
-        """Returns whether the keys are current, which is unknown if they were fetched just now."""
+        """Returns whether it has downloaded the keys. It does not try soon after an attempt."""
         loop = asyncio.get_running_loop()
         async with self._fetching:
             if loop.time() - self._fetched_at < FETCH_INTERVAL_S_MIN:
@@ -137,7 +144,8 @@ class OidcVerifier:
             f"oidc:{subject}",
             AuthMethod.OIDC,
             groups=tuple(dict.fromkeys(f"group:{name}" for name in names)),
-            expires_at_ms=min(max(1, int(claims["exp"]) * 1000), 2**53 - 1),
+            # An expiry of 0 would mean never.
+            expires_at_ms=min(max(1, int(claims["exp"]) * 1000), _EXPIRES_AT_MS_MAX),
             proof=key_id,
         )
 

@@ -2,7 +2,11 @@
 
 A *denied source* is a resource on which `consume` is denied, and whose messages can reach
 the topic. The messages stay in the topic after the route is removed, so RoutedDenies needs this
-record to keep refusing them. Places and arrivals are defined in forwards.py.
+record to keep refusing them.
+
+The ForwardIndex (forwards.py) tracks the routes. A *place* is a topic, a queue or an exchange, and
+an *arrival* stands for messages that reach a place. The index collects in `unrecorded` the arrivals
+whose sources may have changed, and each *round* of this recorder works those off.
 
 Every node records in the background, which is harmless because sources are only added. A command
 that can remove a route first waits until its node has nothing left to record.
@@ -76,10 +80,10 @@ class SourceRecorder:
         self._routed = RoutedDenies(access.catalog)
         self._mappings = MappingDirectory(access.catalog)
         self._rules = DenyRules(access.catalog, ())  # of all principals
-        self._rules_version: object = None
-        self._due = asyncio.Event()
-        self._next_round = asyncio.Event()  # It is set when that round has succeeded.
-        self._is_recording = False
+        self._rules_version: object = None  # the index and its `entry_changes` behind `_rules`
+        self._due = asyncio.Event()  # requests a round
+        self._next_round = asyncio.Event()  # set when the next round to begin has succeeded
+        self._is_recording = False  # A round is in progress.
 
     def catalog_changed(self) -> None:
         if not self._catalog.has_denies:
@@ -88,6 +92,7 @@ class SourceRecorder:
             self._due.set()
 
     async def before(self, command: c.CatalogCommand, deadline: Deadline) -> None:
+        """Records the sources that could no longer be derived after the command."""
         is_redrive = isinstance(command, c.StartOperation) and command.kind == OperationKind.REDRIVE
         if not (self._is_enabled() and (is_redrive or _may_remove_route(command))):
             return
@@ -156,6 +161,7 @@ class SourceRecorder:
         arrivals: dict[Arrival, None] = {}
         try:
             forwards.refresh()
+            # If the catalog gets a new index meanwhile, the round is repeated with that one.
             while forwards.has_work and forwards is forwards_of(self._catalog):
                 await asyncio.sleep(_INDEX_POLL_S)
                 forwards.take_turn()
@@ -179,9 +185,10 @@ class SourceRecorder:
         for arrival in pending:  # The list grows.
             place = arrival.place
             following = self._storage_of(place)
-            is_affected = place.is_exchange or (
-                yield from self._examine(forwards, place, additions)
-            )
+            if place.is_exchange:  # It stores nothing, and passes everything on.
+                is_affected = True
+            else:
+                is_affected = yield from self._examine(forwards, place, additions)
             if is_affected:
                 following += yield from self._routed.following(arrival)
             pending += [one for one in dict.fromkeys(following) if one not in arrivals]
@@ -201,15 +208,16 @@ class SourceRecorder:
         exclusive queue's are stored in the index at once."""
         topic = self._catalog.topic_by_name(place.resource)
         queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
-        old = forwards.denied_sources(place.resource)
-        if (topic is None and queue is None) or ANY_SOURCE in old:
+        recorded = forwards.denied_sources(place.resource)
+        is_missing = topic is None and queue is None
+        if is_missing or ANY_SOURCE in recorded:  # ANY_SOURCE includes every further source.
             return False
         rules = self._current_rules()
-        # The entries that name it apply anyway.
-        own = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
-        found = yield from self._routed.denied_sources(rules, place)
-        sources = merged_sources(old, found - own)
-        if sources == old:
+        # The entries on the place itself apply without being recorded.
+        direct_sources = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
+        all_sources = yield from self._routed.denied_sources(rules, place)
+        sources = merged_sources(recorded, all_sources - direct_sources)
+        if sources == recorded:
             return False
         if topic is not None:
             additions.setdefault(sources, []).append(topic.topic_id)

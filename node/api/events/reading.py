@@ -55,6 +55,7 @@ class EventReader:
     async def list_events(
         self, request: pb.ListEventsRequest, context: RequestContext
     ) -> pb.ListEventsResponse:
+        """Lists events newest first. The page token is the `_position` of the last one shown."""
         size = page_size(request.page_size)
         below = after_of(request.page_token)
         if below is None:
@@ -62,14 +63,15 @@ class EventReader:
         elif not below.isdecimal():
             raise bad_request("page_token", "belongs to another listing")
         namespace = context.resolve_namespace(request.namespace)
-        wanted = _wanted(self._catalog, request, namespace)
+        only_resource = _wanted(self._catalog, request, namespace)
         events = sorted(self._catalog.events.values(), key=_position)
         if below is not None:
-            del events[bisect_left(events, int(below), key=_position) :]
+            first_shown = bisect_left(events, int(below), key=_position)
+            del events[first_shown:]
         response = pb.ListEventsResponse()
         async for event in PacedItems(events[::-1], _EVENTS_PER_TURN):
-            if wanted is not None:
-                is_within = concerns(event.resource, wanted)
+            if only_resource is not None:
+                is_within = concerns(event.resource, only_resource)
             else:
                 is_within = request.all_namespaces or event.resource.namespace in ("", namespace)
             if is_within and _matches(event, request) and _may_see(event, context):
@@ -109,13 +111,13 @@ class EventReader:
             named = EventResource(Scope.EXCHANGE, namespace, request.name)
         elif named is None or find_target(self._catalog, named) is not None:
             return None
-        # If the topic exists, a logged deletion is of an earlier topic with the same name.
         has_topic = self._catalog.topic_by_name(named.topic) is not None
         for event in self._catalog.deletions_like(named):
-            scope = event.resource.scope
             if named.scope is Scope.TOPIC and event.resource.name != named.name:
                 continue
-            if concerns(event.resource, named) and not (has_topic and scope is Scope.TOPIC):
+            # If the topic exists, a logged deletion is of an earlier topic with the same name.
+            is_of_earlier_topic = has_topic and event.resource.scope is Scope.TOPIC
+            if concerns(event.resource, named) and not is_of_earlier_topic:
                 return event
         return None
 
@@ -129,6 +131,7 @@ def _position(event: StoredEvent | pb.Event) -> int:
 def _wanted(
     catalog: TopicCatalog, request: pb.ListEventsRequest, namespace: str
 ) -> EventResource | None:
+    """Returns the resource to which the request limits the list, if any."""
     if request.subscription and not request.topic:
         raise bad_request("subscription", "needs a topic")
     match request.WhichOneof("resource"):
@@ -157,6 +160,8 @@ def _matches(event: StoredEvent, request: pb.ListEventsRequest) -> bool:
 
 
 def _is_loss(event: StoredEvent) -> bool:
+    """Returns whether messages were dropped before a consumer got them. Trimming counts only where
+    a subscription had not consumed them, and MQTT messages without subscribers are normal."""
     if event.messages <= 0 or event.operation == "Redrive":
         return False
     if event.operation in ("Retention", "TrimEntries"):

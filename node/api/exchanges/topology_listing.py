@@ -73,7 +73,8 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
 
 
 def _optional_name(config: Message, field: str) -> tuple[str, ...]:
-    """Returns the stored form of an optional exchange name, in which the empty name is valid."""
+    """Returns a tuple with the exchange name in a field, or an empty tuple if it is unset. An empty
+    string cannot stand for that, because it names the default exchange."""
     name = checked_text(f"config.{field}", getattr(config, field))
     return (name,) if config.HasField(field) else ()
 
@@ -179,37 +180,39 @@ def binding_page(
     after = paging.after_of(request.page_token) or "0"
     if not (after.isascii() and after.isdigit()):
         raise bad_request("page_token", "is not a token of this list")
-    rest = _selected(core.catalog, request, context, after=int(after))
+    candidates = _selected(core.catalog, request, context, after=int(after))
     response = pb.ListBindingsResponse()
-    last = 0
-    for row in islice(rest, _EXAMINED_MAX):
-        last = row.number
+    last_number = 0
+    for row in islice(candidates, _EXAMINED_MAX):
+        last_number = row.number
         if _may_see_binding(core, row, context):
             response.bindings.append(_public_binding(row))
             if len(response.bindings) == size:
                 break
-    if next(rest, None) is not None:
-        response.next_page_token = paging.token_of(str(last))
+    if next(candidates, None) is not None:
+        response.next_page_token = paging.token_of(str(last_number))
     return response
 
 
 def _selected(
     catalog: RoutingTables, request: pb.ListBindingsRequest, context: RequestContext, *, after: int
 ) -> Iterator[StoredBinding]:
+    """Yields the bindings that match the request's filters, by number, beginning after `after`."""
     namespace = context.resolve_namespace(request.namespace)
     rows = catalog.bindings
     if request.source and not request.all_namespaces:
         rows = catalog.bindings_from(namespace, request.source)
     elif request.queue and not request.all_namespaces:
         rows = catalog.bindings_to_queue(resource_of(namespace, request.queue))
-    kind = request.WhichOneof("destination")
+    wanted_kind = request.WhichOneof("destination")  # "queue", "exchange" or None
+    wanted_name = getattr(request, wanted_kind) if wanted_kind else ""
     for number in sorted(number for number in rows if number > after):
         row = rows[number]
-        destination = "queue" if row.queue_key else "exchange", row.destination
         in_namespace = request.all_namespaces or row.namespace == namespace
         if not in_namespace or request.source not in ("", row.source):
             continue
-        if kind is None or destination == (kind, getattr(request, kind)):
+        kind = "queue" if row.queue_key else "exchange"
+        if wanted_kind is None or (kind == wanted_kind and row.destination == wanted_name):
             yield row
 
 

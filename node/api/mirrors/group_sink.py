@@ -36,11 +36,12 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupRecord
 from quorumq.v1.messaging_pb2 import StartPosition
 
 _EARLIEST = StartPosition(earliest={}).SerializeToString()
+# These estimate the work of building a row and of checking one, for WorkPace.
 _ROW_US = 100
 _CHECK_US = 10
 _NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
 
-Place = tuple[str, str]  # a topic's id at the source, and a group's key
+Place = tuple[str, str]  # names a subscription: its topic's id at the source, and its group's key
 
 
 class CopiedGroup(NamedTuple):
@@ -48,6 +49,12 @@ class CopiedGroup(NamedTuple):
 
     name: str
     is_shared: bool  # a share group, as opposed to a consumer group
+
+
+class _SubscriptionState(NamedTuple):
+    topic_number: int
+    source_id: str
+    settings: bytes
 
 
 class GroupSink:
@@ -58,8 +65,10 @@ class GroupSink:
         self._run = run
         self._catalog = run.context.catalog
         self._topics = topics
-        self._sent: set[tuple[int, str, bytes]] = set()  # topics, ids and settings of subscriptions
-        self._sent_configs: dict[str, bytes] = {}
+        # What the last `put_groups` and `put_configs` asked for. If the catalog lacks one of these,
+        # it has refused it.
+        self._sent_subscriptions: set[_SubscriptionState] = set()
+        self._sent_configs: dict[str, bytes] = {}  # by group key
         self._pace = WorkPace()
 
     def _subscriptions(self) -> dict[Place, Subscription]:
@@ -79,13 +88,21 @@ class GroupSink:
         catalog = self._catalog
         if is_shared and catalog.counters.machine_version < features.SHARE_GROUPS:
             return _NOT_UPGRADED
-        known = stored_group(catalog, key)
-        if known is None or _is_shared(known) == is_shared:
+        record = stored_group(catalog, key)
+        if record is None or _is_shared(record) == is_shared:
             return ""
-        others = (catalog.topic_by_name(t) for t in known.topics if self._run.is_name_taken(t))
-        is_used = any(one and catalog.subscription_by_name(one.number, key) for one in others)
-        text = "this cluster has a group of that name and another type"
-        return text if is_used or has_members(known) else ""
+        if self._reads_other_topics(key, record) or has_members(record):
+            return "this cluster has a group of that name and another type"
+        return ""
+
+    def _reads_other_topics(self, key: str, record: GroupRecord) -> bool:
+        """Returns whether the group subscribes to a topic that this mirror has not copied."""
+        for name in record.topics:
+            if self._run.is_name_taken(name):
+                topic = self._catalog.topic_by_name(name)
+                if topic and self._catalog.subscription_by_name(topic.number, key):
+                    return True
+        return False
 
     def config_blocker(self, key: str, configs: GroupConfigs) -> str:
         """Says why a group's configs cannot be copied, or returns an empty string."""
@@ -108,8 +125,9 @@ class GroupSink:
         for key, group_configs in configs.items():
             value = group_configs.SerializeToString(deterministic=True)
             values[key] = value
-            known = config_row(self._catalog, key)
-            if value != (known.value if known else self._sent_configs.get(key)):
+            stored = config_row(self._catalog, key)
+            last_value = stored.value if stored else self._sent_configs.get(key)
+            if value != last_value:
                 rows.append(_object_row(GROUP_CONFIG_KIND, key, value))
             await self._pace.spend(_ROW_US)
         if rows:
@@ -123,8 +141,8 @@ class GroupSink:
         others. A place whose group is not in `groups` keeps its subscription unchanged."""
         existing = self._subscriptions()
         rows = []
-        wanted_ids = set()
-        sent = set()
+        wanted_ids: set[str] = set()  # the source ids of the subscriptions that are to exist
+        states: set[_SubscriptionState] = set()
         topics_by_group = defaultdict[str, set[str]](set)
         for topic_id, key in sorted(places):
             old = existing.get((topic_id, key))
@@ -133,26 +151,33 @@ class GroupSink:
                 wanted_ids.add(old.source_id if old else "")
                 continue
             is_shared = groups[key].is_shared
-            own_id = subscription_id(topic_id, key, is_shared)
-            wanted_ids.add(own_id)
+            source_id = subscription_id(topic_id, key, is_shared)
+            wanted_ids.add(source_id)
             settings = self._queue_settings(key, topic) if is_shared else GROUP_SETTINGS
-            state = topic.number, own_id, settings
-            sent.add(state)
-            is_stored = old is not None and (old.source_id, old.settings) == (own_id, settings)
-            if not is_stored and state not in self._sent:
+            state = _SubscriptionState(topic.number, source_id, settings)
+            states.add(state)
+            is_stored = old is not None and old.source_id == source_id and old.settings == settings
+            if not is_stored and state not in self._sent_subscriptions:
                 rows.append(self._subscription_row(topic_id, key, is_shared, settings))
             topics_by_group[key].add(topic.name)
             await self._pace.spend(_CHECK_US if is_stored and not is_shared else _ROW_US)
-        for key, used in sorted(topics_by_group.items()):
-            rows += self._group_rows(key, groups[key], used)
+        for key, topic_names in sorted(topics_by_group.items()):
+            rows += self._group_rows(key, groups[key], topic_names)
             await self._pace.spend(_ROW_US)
-        present = {row.source_id for row in existing.values()}
-        gone = present.union(self._topics.refused(keys.SUBSCRIPTION)) - wanted_ids
-        deletions = [MirroredRow(key=keys.key(keys.SUBSCRIPTION, one)) for one in sorted(gone)]
-        rows = deletions + rows
+        rows = self._deletions(existing.values(), wanted_ids) + rows
         if rows:
             await self._run.copy_rows(rows)
-        self._sent = sent
+        self._sent_subscriptions = states
+
+    def _deletions(
+        self, existing: Collection[Subscription], wanted_ids: set[str]
+    ) -> list[MirroredRow]:
+        """Returns the rows that delete the unwanted subscriptions. That includes those that the
+        catalog has refused, so that it stops reporting them as problems."""
+        source_ids = {row.source_id for row in existing}
+        source_ids.update(self._topics.refused(keys.SUBSCRIPTION))
+        unwanted = sorted(source_ids - wanted_ids)
+        return [MirroredRow(key=keys.key(keys.SUBSCRIPTION, source_id)) for source_id in unwanted]
 
     def _is_copied(self, row: StoredObject) -> bool:
         return self._catalog.is_copied(self._run.row.number, row)
@@ -180,18 +205,18 @@ class GroupSink:
     def _group_rows(self, key: str, group: CopiedGroup, topics: set[str]) -> list[MirroredRow]:
         """Returns a row that adds topics to the group's record, if needed. Only the coordinator
         deletes unused records, and writes the record of a group with members in this cluster."""
-        known = stored_group(self._catalog, key) or GroupRecord()
-        is_listed = topics.issubset(known.topics) and _is_shared(known) == group.is_shared
-        if has_members(known) or is_listed:
+        stored = stored_group(self._catalog, key) or GroupRecord()
+        is_up_to_date = topics.issubset(stored.topics) and _is_shared(stored) == group.is_shared
+        if has_members(stored) or is_up_to_date:
             return []
-        record = GroupRecord(name=group.name, owner=known.owner, generation=known.generation)
+        record = GroupRecord(name=group.name, owner=stored.owner, generation=stored.generation)
         record.cluster_id = self._catalog.cluster_id
         record.protocol_type = CONSUMER_PROTOCOL_TYPE
         if group.is_shared:
             record.type = GroupType.SHARE.value
             record.protocol_type = GroupType.SHARE.name.lower()
-        record.topics.extend(sorted(topics.union(known.topics)))
-        record.committed_topics.extend(sorted(topics.union(known.committed_topics)))
+        record.topics.extend(sorted(topics.union(stored.topics)))
+        record.committed_topics.extend(sorted(topics.union(stored.committed_topics)))
         return [_object_row(GROUP_KIND, key, encode_group(record))]
 
 

@@ -1,4 +1,8 @@
-"""Stores the messages that a mirror drains from another broker in an ordinary queue."""
+"""Stores the messages that a mirror drains from another broker in an ordinary queue.
+
+The mirror's driver asks how many of its messages are `fitting`, passes those to `store`, and only
+then removes them at the source. Messages that would overflow the queue stay at the source.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,13 @@ class SourceHistory(NamedTuple):
     dead_letter_source: str = ""  # the queue that gave it up
 
 
+class _Room(NamedTuple):
+    """What a queue can take before it overflows."""
+
+    records: int | None  # None means any number.
+    body_bytes: float  # It can be infinite.
+
+
 def supports_streams(run: MirrorRun) -> bool:
     return run.context.catalog.counters.machine_version >= features.STREAM_QUEUES
 
@@ -80,8 +91,9 @@ class QueueSink:
         self._leader = api.mirrors.drained_queues
         self._run = run
         self._name = name
-        self._session = secrets.token_hex(8)
-        self._numbers = count()
+        # These two make up the dedup ids that `store` assigns.
+        self._id_prefix = secrets.token_hex(8)
+        self._id_numbers = count()
         # No leader reports the bytes of a backlog, so this counts those appended since the queue
         # was empty. It is None if unknown, as after another producer has moved `_next_offset`.
         self._backlog_bytes: int | None = None
@@ -116,16 +128,17 @@ class QueueSink:
         Raises UnstorableMessage.
         """
         queue = await self._queue()
-        room, body_room = await self._room(queue)
+        record_room, body_room = await self._room(queue)
         bytes_max = self._rules(queue).length_bytes_max
         if bytes_max is not None and len(records[0].value) > bytes_max:
             raise UnstorableMessage(f"it exceeds the queue's limit of {bytes_max} bytes")
         fitting = 0
         batch_room = min(_BATCH_BYTES_MAX, queue.topic_config.batch_bytes_max)
-        for record in records[:room]:
+        for record in records[:record_room]:
             batch_room -= record.ByteSize()
             body_room -= len(record.value)
-            if body_room < 0 or (fitting and batch_room < 0):
+            is_batch_full = fitting > 0 and batch_room < 0  # The first record may exceed a batch.
+            if body_room < 0 or is_batch_full:
                 break
             fitting += 1
         if not fitting:
@@ -144,19 +157,23 @@ class QueueSink:
             if not takes_ids:
                 record.dedup_id = ""
             elif not record.dedup_id:
-                record.dedup_id = f"{self._session}-{next(self._numbers)}"
+                record.dedup_id = f"{self._id_prefix}-{next(self._id_numbers)}"
         while True:
             try:
                 return await self._append(queue, records, histories)
             except RequestRefused as refused:
                 overflow = overflow_of(refused.error)
-                if overflow and not overflow.fitting:
-                    raise RequestRefused("QUOTA", _FULL) from None
-                if not overflow and refused.reason not in _BAD_CONTENT:
+                if overflow:  # The leader has said how many records fit.
+                    retry_count = overflow.fitting
+                    if not retry_count:
+                        raise RequestRefused("QUOTA", _FULL) from None
+                elif refused.reason in _BAD_CONTENT:  # Halving isolates the record at fault.
+                    retry_count = len(records) // 2
+                else:
                     raise
                 if len(records) == 1:
                     raise UnstorableMessage(refused.error.message) from None
-                records = records[: overflow.fitting if overflow else len(records) // 2]
+                records = records[:retry_count]
 
     async def _append(
         self, queue: Queue, records: Sequence[Record], histories: Sequence[SourceHistory]
@@ -210,6 +227,7 @@ class QueueSink:
         return response
 
     async def _queue(self) -> Queue:
+        """Looks the queue up, and at its first use keeps it from expiring as idle."""
         if (queue := await self._api.queues.find(self._name, own_context(self._run))) is None:
             raise SourceError("the queue does not exist here, and could not be created")
         if queue.subscription_id != self._kept_id:
@@ -223,29 +241,32 @@ class QueueSink:
     def _rules(self, queue: Queue) -> QueueRules:
         catalog = self._run.context.catalog
         row = catalog.subscription_by_id(queue.subscription_id)
-        return (row and settings_with_policies(catalog, row).rules) or QueueRules()
+        rules = settings_with_policies(catalog, row).rules if row else None
+        return rules or QueueRules()
 
-    async def _room(self, queue: Queue) -> tuple[int | None, float]:
-        """Returns the records and the bytes of bodies that fit.
+    async def _room(self, queue: Queue) -> _Room:
+        """Returns the room under the queue's length limits, or raises QUOTA if there is none.
 
         The leader's refusal would come too late for a queue that drops or dead-letters the excess.
         """
         rules = self._rules(queue)
         unlimited = float("inf")
         if not rules.has_length_limit:
-            return None, unlimited
+            return _Room(None, unlimited)
         backlog = await self._backlog(queue)
-        room = None if rules.length_max is None else rules.length_max - backlog
+        record_room = None if rules.length_max is None else rules.length_max - backlog
         body_room = unlimited
-        is_checked = rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH and not self._has_letters
-        if rules.length_bytes_max is not None and not is_checked:
-            used = unlimited if self._backlog_bytes is None else self._backlog_bytes
-            body_room = rules.length_bytes_max - used
-        if (room is not None and room <= 0) or body_room < 0:
+        leader_refuses = rules.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH and not self._has_letters
+        if rules.length_bytes_max is not None and not leader_refuses:
+            if self._backlog_bytes is None:  # The queue counts as full until it is empty again.
+                raise RequestRefused("QUOTA", _FULL)
+            body_room = rules.length_bytes_max - self._backlog_bytes
+        if (record_room is not None and record_room <= 0) or body_room < 0:
             raise RequestRefused("QUOTA", _FULL)
-        return room, body_room
+        return _Room(record_room, body_room)
 
     async def _backlog(self, queue: Queue) -> int:
+        """Returns the number of waiting records, and updates `_backlog_bytes`."""
         request = DescribeSubscriptionRequest(
             topic=queue.topic, name=queue.subscription, refresh=True
         )
@@ -257,9 +278,11 @@ class QueueSink:
                 raise RequestRefused.from_error(partition.error)
             backlog += partition.backlog_records
             next_offset += partition.next_offset
-        if not backlog or next_offset != self._next_offset:
-            self._backlog_bytes = None if backlog else 0
-            self._next_offset = next_offset
+        if not backlog:
+            self._backlog_bytes = 0
+        elif next_offset != self._next_offset:  # Another producer has appended records.
+            self._backlog_bytes = None
+        self._next_offset = next_offset
         return backlog
 
 

@@ -2,6 +2,10 @@
 
 The mirror's *driver*, in node/protocols/, reads the source and calls a StreamSink. A stream becomes
 a topic with one partition, and each of its groups a queue subscription.
+
+The sink changes the catalog by sending it MirroredRows. Each has a *row key*, made of a kind and an
+id at the source, and a row with nothing but its key is a deletion. Under that key, the catalog
+notes that the row is COPIED, or the PROBLEM for which it refused the row.
 """
 
 from __future__ import annotations
@@ -38,11 +42,13 @@ _GROUP_SETTINGS = subscription_settings.stored(
     admin.SubscriptionConfig(leased_records_max=subscription_settings.LEASED_RECORDS_MAX)
 )
 _EARLIEST = StartPosition(earliest={}).SerializeToString()
-_LISTED = b"listed"
+_LISTED = b"listed"  # the mirror's stored position once `note_listed` has been called
 
 
 @dataclass(slots=True)
 class _RowBatch:
+    """The rows of concurrent callers of `_store`. The first to get the lock stores them all."""
+
     rows: list[MirroredRow] = field(default_factory=list)
     is_stored: bool = False
 
@@ -78,7 +84,7 @@ class StreamSink:
         await self._run.copy_rows((), _LISTED)
 
     def copied_keys(self) -> Iterator[bytes]:
-        """Yields the keys that have copies. The catalog may change meanwhile."""
+        """Yields the Redis keys that have copies. The catalog may change meanwhile."""
         for kind, source_id in map(keys.parts_of, self._row_keys(COPIED)):
             topic = self._run.copy_of(source_id) if kind == keys.TOPIC else None
             if topic is not None and (key := key_of_stream(topic)) is not None:
@@ -93,10 +99,11 @@ class StreamSink:
         await self._store(())
 
     def _row_keys(self, kind: bytes) -> Iterator[str]:
+        """Yields the row keys that the catalog has noted as COPIED, or as a PROBLEM."""
         mirror = self._run.row.number
         after = b""
         while pages := self._catalog.mirror_pages(mirror, kind, _PAGES_AT_ONCE, after):
-            after = pages[-1][0]
+            after, _ = pages[-1]
             yield from (name.decode() for name, _ in pages)
 
     async def create(self, name: str, key: bytes, replaced: Topic | None = None) -> Topic:
@@ -105,6 +112,16 @@ class StreamSink:
         The catalog treats another creation time as another topic. The time is therefore derived, so
         that a deposed driver and its successor choose the same one.
         """
+        created_at_ms = replaced.created_at_ms + 1 if replaced else self._run.row.created_at_ms
+        copied = mirrored_row(self._topic_row(name, key, created_at_ms))
+        await self._store([copied])
+        topic = self._run.copy_of(name)
+        if topic is None or topic.created_at_ms != created_at_ms:
+            raise self._not_copied(copied)
+        return topic
+
+    def _topic_row(self, name: str, key: bytes, created_at_ms: int) -> Topic:
+        """Describes a stream as a topic. The catalog assigns its number and its replicas."""
         catalog = self._catalog
         topic_name = f"{self.namespace}/{name}"
         requested = admin.TopicConfig(
@@ -114,11 +131,12 @@ class StreamSink:
         is_shared = is_placed_shared(catalog, requested, subject, by_default=True)
         config = admin.TopicConfig(feature_level=topic_settings.feature_level_of(catalog))
         config.MergeFrom(self._config)
-        factor, final = shared_factors(catalog)
-        if final > factor and (is_shared or not requested.replication_factor):
-            config.replication_factor = final  # It is pending until the cluster has more nodes.
+        current_factor, target_factor = shared_factors(catalog)
+        if target_factor > current_factor and (is_shared or not requested.replication_factor):
+            config.replication_factor = target_factor  # pending until the cluster has more nodes
+        # Appending a serialized message adds its field to the settings.
         key_field = StoredRedisKey(redis_key=key).SerializeToString()
-        row = Topic(
+        return Topic(
             number=0,
             name=topic_name,
             replication_factor=0,
@@ -127,17 +145,12 @@ class StreamSink:
             partitions=1,
             settings=config.SerializeToString(deterministic=True) + key_field,
             settings_version=0,
-            created_at_ms=replaced.created_at_ms + 1 if replaced else self._run.row.created_at_ms,
+            created_at_ms=created_at_ms,
             is_shared=is_shared,
         )
-        copied = mirrored_row(row)
-        await self._store([copied])
-        topic = self._run.copy_of(name)
-        if topic is None or topic.created_at_ms != row.created_at_ms:
-            raise self._not_copied(copied)
-        return topic
 
     async def set_aside(self, name: str) -> None:
+        """Reports a stream as deleted at the source. Its copy is kept under another name."""
         await self._store([MirroredRow(key=keys.key(keys.TOPIC, name))])
 
     async def put_groups(self, topic: Topic, names: Sequence[str]) -> bool:
@@ -147,17 +160,17 @@ class StreamSink:
         for name in names:
             if unwanted.pop(name, None) is None:
                 added[name] = _group_row(topic, name)
-        # A row with nothing but a key is a deletion.
-        gone = [
-            MirroredRow(key=keys.key(keys.SUBSCRIPTION, r.source_id)) for r in unwanted.values()
+        deletions = [
+            MirroredRow(key=keys.key(keys.SUBSCRIPTION, old.source_id)) for old in unwanted.values()
         ]
-        if not (added or gone):
+        if not (added or deletions):
             return False
-        await self._store([*gone, *added.values()])
+        await self._store([*deletions, *added.values()])
         for name, row in added.items():
             if self._catalog.subscription_by_name(topic.number, name) is None:
                 refusal = self._not_copied(row)
-                await self._store([MirroredRow(key=row.key)])  # The group may be gone next time.
+                # This clears the noted problem, which would outlive a group that is deleted.
+                await self._store([MirroredRow(key=row.key)])
                 raise refusal
         return True
 

@@ -46,7 +46,7 @@ class MqttAccess:
     is_denying: bool = False  # The latest delivery was denied.
     # Rights have changed, so DeliveryQueue must check its waiting messages again.
     has_changed: bool = False
-    _seen_changes: int = -1  # the catalog's `access_changes`
+    _seen_changes: int = -1  # the catalog's `access_changes` at the last check; -1 forces one
 
     def __post_init__(self) -> None:
         self.namespace = self.context.namespace
@@ -132,6 +132,7 @@ class MqttAccess:
             raise denied(f"only the broker publishes at {message.topic}")
         await self.rights.require(Action.PRODUCE, message.topic, operation)
         if self.context.authorizer is not None and self._directs_reply(message):
+            # The rule on reply addresses reads records, so it gets one with just the address.
             address = MqttMessage(message.topic, response_topic=message.response_topic)
             record = common_record(address).SerializeToString()
             rule = partial(self.admission.reply_rule.check_record, record)
@@ -165,7 +166,7 @@ class MqttAccess:
             return 0.0
         if self._seen_changes != self.admission.catalog.access_changes:
             self.has_changed = True
-            if self.admission.is_loading(self.context.principal):
+            if self.admission.is_loading(self.context.principal):  # Its rights are not known yet.
                 return RETRY_S
             self._seen_changes = self.admission.catalog.access_changes
         return self.admission.quotas.wait_s(self.context.principal, Traffic.CONSUME)
@@ -198,8 +199,8 @@ async def admit_will(
 
 
 def _size(message: MqttMessage) -> int:
-    properties = sum(len(name) + len(value) for name, value in message.user_properties)
-    texts = (message.content_type, message.response_topic, message.correlation_data)
-    return (
-        len(message.topic) + len(message.payload) + properties + sum(map(len, filter(None, texts)))
-    )
+    """Returns the size that counts against quotas."""
+    size = len(message.topic) + len(message.payload)
+    size += sum(len(name) + len(value) for name, value in message.user_properties)
+    optional_fields = (message.content_type, message.response_topic, message.correlation_data)
+    return size + sum(map(len, filter(None, optional_fields)))

@@ -2,6 +2,9 @@
 
 The next page is read only when the client has been sent the previous one. If a slow client's page
 takes memory that the node needs, the page is dropped (*shed*) and later read again.
+
+Pages are ordered by topic name. A message reaches the client through `deliveries`, which is in
+memory, or is first *stored* in the replicated queue of a persistent session.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ class _Selection:
     """Holds the subscriptions that are read together: one, or many without wildcards."""
 
     def __init__(self, subscriptions: list[MqttSubscription]) -> None:
-        self.by_filter = {one.filter: one for one in subscriptions}
+        self.by_filter = {subscription.filter: subscription for subscription in subscriptions}
+        # The read is by `filter` for a single subscription, and by topic `names` for several.
         self.filter = subscriptions[0].filter if len(subscriptions) == 1 else ""
         self.names = [] if self.filter else sorted(self.by_filter)
 
@@ -55,7 +59,7 @@ class RetainedFeed:
     access: MqttAccess
     deliveries: DeliveryQueue
     session: PersistentSession | None
-    lose: Callable[[RequestRefused], None]
+    lose: Callable[[RequestRefused], None]  # ends the connection after a failure
 
     def __post_init__(self) -> None:
         self._wanted: dict[str, MqttSubscription] = {}  # by filter; the first is being read
@@ -94,16 +98,19 @@ class RetainedFeed:
             self.deliveries.wake()
 
     def _next_selection(self) -> _Selection:
-        first = islice(self._wanted.values(), self.parts.retained.names_max)
-        exact = list(takewhile(lambda one: not has_wildcards(one.filter), first))
-        return _Selection(exact or [next(iter(self._wanted.values()))])
+        """Returns the leading subscriptions without wildcards, or else the first one alone."""
+        leading = islice(self._wanted.values(), self.parts.retained.names_max)
+        exact = list(takewhile(lambda one: not has_wildcards(one.filter), leading))
+        first = next(iter(self._wanted.values()))
+        return _Selection(exact or [first])
 
     def _is_wanted(self, subscription: MqttSubscription) -> bool:
+        """Returns False if the client has unsubscribed or subscribed anew meanwhile."""
         return self._wanted.get(subscription.filter) is subscription
 
     async def _send(self, selection: _Selection) -> None:
-        after = ""  # Pages are ordered by topic name, and the next one begins after this name.
-        stored_until = ""
+        after = ""  # The next page begins after this topic name. Shedding moves it back.
+        stored_until = ""  # the highest name offered so far, which must not be stored twice
         while True:
             page, next_after, _ = await self._read(selection, after)
             if not any(map(self._is_wanted, selection.by_filter.values())):
@@ -113,7 +120,8 @@ class RetainedFeed:
                 await self._offer(page, selection, stored_until)
                 stored_until = max(stored_until, page[-1].topic)
                 del page  # Only the delivery queue counts what waits for the client.
-                if not await self._caught_up():
+                was_shed = not await self._caught_up()
+                if was_shed:  # Reading resumes after the last message that the client was sent.
                     after = self.deliveries.retained.last_topic
                     continue
             if not next_after:
@@ -134,7 +142,7 @@ class RetainedFeed:
     ) -> None:
         """Adds a page to the session's queue or to the delivery queue. The topics up to
         `stored_until` were stored before the page was read again."""
-        stored: list[MqttMessage] = []
+        to_store: list[MqttMessage] = []
         session = self.session
         for message in page:
             subscription = selection.subscription_of(message)
@@ -142,11 +150,12 @@ class RetainedFeed:
                 copy = _copy(message, subscription)
                 needs_storing = session and (copy.qos or session.window.has_backlog)
                 if needs_storing and copy.topic > stored_until:
-                    stored.append(copy)
-                elif not (session and copy.qos):
+                    to_store.append(copy)
+                elif not (session and copy.qos):  # Otherwise, the session's queue has it already.
                     self.deliveries.add_retained(copy)
-        if stored:
-            await self._store(stored, selection, max(stored_until, stored[0].topic[:-1]))
+        if to_store:
+            before_first = to_store[0].topic[:-1]  # A prefix of a name sorts before the name.
+            await self._store(to_store, selection, max(stored_until, before_first))
             self.deliveries.retained.is_reading = False  # The session's queue now has the order.
         self.deliveries.wake()
 
@@ -160,7 +169,7 @@ class RetainedFeed:
             stored = {one.topic: one for one in messages}
             page = await self._read(selection, after)
             current = (_copy(one, selection.subscription_of(one)) for one in page.messages)
-            messages = [one for one in current if stored.get(one.topic, one) != one]
+            messages = [one for one in current if one.topic in stored and stored[one.topic] != one]
             if not messages:
                 return
 
@@ -171,9 +180,9 @@ class RetainedFeed:
         deliveries = self.deliveries
         is_shed = False
         while (
-            deliveries.retained.messages
-            or (is_shed and not deliveries.retained.is_wanted)
-            or (self.session and not deliveries.spare_room)
+            deliveries.retained.messages  # A part of the page has not been sent.
+            or (is_shed and not deliveries.retained.is_wanted)  # The client is not ready again.
+            or (self.session and not deliveries.spare_room)  # Stored messages would pile up.
         ):
             self._is_paused_or_done.set()
             polls += 1

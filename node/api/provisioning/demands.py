@@ -1,4 +1,8 @@
-"""Adds up what a series of calls would take of the quotas and of the catalog's limits."""
+"""Finds out whether a planned series of calls would exceed a quota or a limit of the catalog.
+
+This lets a definitions file be checked before anything is changed. Each call yields a Demand for
+each limit that it touches: what is counted, the limit, the current count, and what the call adds.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ class Demands:
     _catalog: TopicCatalog
     usage: NamespaceUsage
     schedules: ScheduleDirectory
+    # The sums of the earlier calls. The client passes them from each response to its next request.
     effects: pb.PlannedEffects
     context: RequestContext
 
@@ -58,11 +63,14 @@ class Demands:
         for counted, limit, used, added in demands:
             if added > 0 and used + planned.get(counted, 0) + added > limit:
                 raise RequestRefused("QUOTA", f"there can be at most {limit:,} {counted}")
-        for one in demands:
-            planned[one.counted] = planned.get(one.counted, 0) + one.added
-        if (quota := call.set_quota.quota).namespace:
+        for demand in demands:
+            planned[demand.counted] = planned.get(demand.counted, 0) + demand.added
+        # Two calls change the limits for later ones. For any other, these messages are empty.
+        quota = call.set_quota.quota
+        if quota.namespace:
             self.effects.quotas[quota.namespace].MergeFrom(quota)
-        if (host := call.put_virtual_host.host).namespace:
+        host = call.put_virtual_host.host
+        if host.namespace:
             self.effects.queues_max[host.namespace] = queue_limit(host)
 
     def _of_call(self, call: pb.PlannedCall) -> Iterator[Demand]:
@@ -122,7 +130,8 @@ class Demands:
         yield self._of_destination(row)
 
     def _of_destination(self, row: routing.StoredBinding) -> Demand:
-        """Also forgets the count of the previous destination."""
+        """Counts the bindings to one destination. Those are adjacent in a series, so the previous
+        destination's count is dropped from `effects`, which must fit into a request."""
         if row.queue_key:
             counted = f"bindings to queue {row.namespace}/{row.destination}"
             used = len(self._catalog.bindings_to_queue(row.queue_key))
@@ -153,6 +162,7 @@ class Demands:
 
     @cached_property
     def _schedule_creators(self) -> list[str]:
+        """The creator of each unfinished schedule."""
         return [one.creator for one in self.schedules.all().values() if one.next_at_ms]
 
     def _of_schedule(self, request: CreateScheduleRequest, *, is_new: bool) -> Iterator[Demand]:
@@ -172,33 +182,44 @@ class Demands:
 
     @cached_property
     def _mapped_filters(self) -> dict[tuple[str, str], set[str]]:
-        """The key is the kind of the row, which is its direction, and the target."""
-        found = {}
-        for one in MappingDirectory(self._catalog).all():
-            topic = self._catalog.topic_by_id(one.row.topic_id)
-            target = _mapping_target(one.namespace, one.exchange, topic.name if topic else "")
-            found[one.row.kind, target] = {mapped.topic_filter for mapped in one.filters}
-        return found
+        """The filters of the MQTT mappings, by kind (inbound or outbound) and `_mapping_target`."""
+        filters = {}
+        for stored in MappingDirectory(self._catalog).all():
+            topic = self._catalog.topic_by_id(stored.row.topic_id)
+            target = _mapping_target(stored.namespace, stored.exchange, topic.name if topic else "")
+            filters[stored.row.kind, target] = {mapped.topic_filter for mapped in stored.filters}
+        return filters
 
     def _of_mapping(self, mapping: mqtt_pb2.MqttMapping, call: pb.PlannedCall) -> Iterator[Demand]:
-        known = self._mapped_filters
         if call.creates:
-            used = len({(name, one) for (_, name), filters in known.items() for one in filters})
-            yield Demand("MQTT mappings", MAPPINGS_MAX, used)
+            # A filter that is mapped in both directions counts once.
+            existing = {
+                (target, topic_filter)
+                for (_kind, target), filters in self._mapped_filters.items()
+                for topic_filter in filters
+            }
+            yield Demand("MQTT mappings", MAPPINGS_MAX, len(existing))
+        if mapping.direction != mqtt_pb2.MQTT_DIRECTION_OUT:
+            yield from self._of_direction(MQTT_INBOUND_KIND, mapping, call)
+        if mapping.direction != mqtt_pb2.MQTT_DIRECTION_IN:
+            yield from self._of_direction(MQTT_OUTBOUND_KIND, mapping, call)
+
+    def _of_direction(
+        self, kind: str, mapping: mqtt_pb2.MqttMapping, call: pb.PlannedCall
+    ) -> Iterator[Demand]:
+        """A target's filters in one direction share a catalog object, which the first creates."""
         target = _mapping_target(mapping.namespace, mapping.exchange, mapping.topic)
-        for kind, word, opposite in (
-            (MQTT_INBOUND_KIND, "into", mqtt_pb2.MQTT_DIRECTION_OUT),
-            (MQTT_OUTBOUND_KIND, "out of", mqtt_pb2.MQTT_DIRECTION_IN),
-        ):
-            filters = known.get((kind, target), set())
-            if mapping.direction == opposite or mapping.topic_filter in filters:
-                continue
-            counted = f"MQTT mappings {word} {target}"
-            yield Demand(counted, FILTERS_PER_TARGET_MAX, len(filters))
-            is_first = not filters and counted not in self.effects.added
-            yield from self._storage.of_objects(int(is_first), mapping.ByteSize())
-            if is_first and kind == MQTT_OUTBOUND_KIND:
-                yield from self._of_outbox(mapping, call.planned_topic)
+        filters = self._mapped_filters.get((kind, target), set())
+        if mapping.topic_filter in filters:
+            return
+        is_outbound = kind == MQTT_OUTBOUND_KIND
+        direction = "out of" if is_outbound else "into"
+        counted = f"MQTT mappings {direction} {target}"
+        yield Demand(counted, FILTERS_PER_TARGET_MAX, len(filters))
+        is_first = not filters and counted not in self.effects.added
+        yield from self._storage.of_objects(count=1 if is_first else 0, size=mapping.ByteSize())
+        if is_first and is_outbound:
+            yield from self._of_outbox(mapping, call.planned_topic)
 
     def _of_outbox(self, mapping: mqtt_pb2.MqttMapping, planned: pb.Resource) -> Iterator[Demand]:
         """An outbound mapping subscribes to its topic, or to a new one that its exchange fills."""

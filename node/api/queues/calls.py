@@ -1,4 +1,8 @@
-"""Defines the calls with which protocol adapters declare and find queues."""
+"""Defines the calls with which protocol adapters declare and find queues.
+
+A queue is a subscription of a topic. Its `key` is its namespace and its escaped name. A change goes
+through `run_change`, which checks the permissions from `needs`, calls `run`, and audits the result.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ class QueueApi(NamedQueueApi):
         self._declarations = service.declarations
         self._directory = service.declarations.directory
         self._ranking = ranking
+        # Listing needs no permission, because it omits the queues that the caller may not see.
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
 
     async def _list(
@@ -58,7 +63,9 @@ class QueueApi(NamedQueueApi):
         infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
         await self._members.complete(chosen, infos, context, with_counts=request.with_counts)
         if request.order:
-            ranks = {(namespace_of(one.key), one.name): n for n, one in enumerate(chosen)}
+            ranks = {
+                (namespace_of(queue.key), queue.name): rank for rank, queue in enumerate(chosen)
+            }
             infos = sorted(infos, key=lambda info: ranks[info.namespace, info.name])
         return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
 
@@ -93,8 +100,9 @@ class QueueApi(NamedQueueApi):
             start = context.queue_key(after) if after else ""
             async for key in scan_queue_keys(self._admission.catalog, prefixes, start):
                 queue = self._directory.get(key)
-                is_wanted = queue and queue.name.startswith(prefix) and accepts(queue)
-                if queue and is_wanted and context.has(_describe(queue)):
+                if not queue or not queue.name.startswith(prefix):
+                    continue
+                if accepts(queue) and context.has(_describe(queue)):
                     found.append(queue)
                     if len(found) == count:
                         break
@@ -117,8 +125,10 @@ class QueueApi(NamedQueueApi):
         def needs() -> Iterator[Permission]:
             exists = self._directory.get(key) is not None
             forwards = bool(config.dead_letter_topic) or spec.topic != key
-            for name in (key, spec.topic):
-                yield declaring(Permission(Action.ADMIN, name), exists=exists, forwards=forwards)
+            for resource in (key, spec.topic):
+                yield declaring(
+                    Permission(Action.ADMIN, resource), exists=exists, forwards=forwards
+                )
             yield from _dead_letter_rights(config)
 
         async def run() -> tuple[Queue, bool]:
@@ -150,15 +160,17 @@ class QueueApi(NamedQueueApi):
         Raises RequestRefused SUBSCRIPTION_NOT_FOUND if there is no such queue.
         """
         key = context.queue_key(name)
-        failures: list[Exception] = []
+        # Admission would report an exception of `change` as a bug. It sees a refusal instead, and
+        # the original is kept here and raised at the end.
+        adapter_errors: list[Exception] = []
         audited = AuditedQueue(name=key)
 
         def checked(queue: Queue) -> QueueChange:
             require(context, [Permission(Action.ADMIN, queue.topic, alias=key)])
             try:
                 wanted = change(queue)
-            except Exception as error:  # Admission would report it as a bug.
-                failures.append(error)
+            except Exception as error:
+                adapter_errors.append(error)
                 raise RequestRefused("BAD_CONFIG", "the adapter refused the change") from error
             # The settings are known only now, in time for the audit entry with the outcome.
             audited.CopyFrom(
@@ -183,9 +195,9 @@ class QueueApi(NamedQueueApi):
         try:
             return await self._admission.run_change("UpdateQueue", context, audited, needs, run)
         except RequestRefused:
-            if not failures:
+            if not adapter_errors:
                 raise
-        raise failures.pop()
+        raise adapter_errors.pop()
 
     async def delete(self, name: str, context: RequestContext) -> bool:
         """Deletes a queue with what was created for it, and returns False if there was none."""

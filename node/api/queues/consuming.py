@@ -1,4 +1,9 @@
-"""Defines the calls with which adapters push the messages of queues and topics to clients."""
+"""Defines the calls with which adapters push the messages of queues and topics to clients.
+
+A `MessageSource` asks its receiver how many messages it has `room` for, and then calls `deliver`.
+A `Ticket` stands for an admitted call, and is revoked when its caller loses access. A consumer's
+ticket outlives the call that attached it, so it is released by `__exit__` without a `with` block.
+"""
 
 from __future__ import annotations
 
@@ -75,14 +80,15 @@ class Consumption:
         self.priority = receiver.priority
         self.is_auto_ack = receiver.is_auto_ack
         self.wake = partial(source.wake, self)
+        # If there is nothing to check, the source calls the receiver's methods directly.
         is_metered = ticket.context.authorizer is not None or ticket.stream is not None
         self.room = self._metered_room if is_metered else receiver.room
         self.deliver = self._metered_deliver if is_metered else receiver.deliver
         self._receiver = receiver
-        self._ticket: Ticket | None = ticket
+        self._ticket: Ticket | None = ticket  # None once cancelled
         self._principal = ticket.context.principal
         self._quotas = quotas
-        self._pause: asyncio.TimerHandle | None = None
+        self._pause: asyncio.TimerHandle | None = None  # set while the quota holds deliveries back
         ticket.on_revoked = self._revoked
 
     def cancel(self) -> None:
@@ -95,6 +101,7 @@ class Consumption:
             self._pause.cancel()
 
     def cancelled(self, why: RequestRefused) -> None:
+        """Ends the consumer on the broker's initiative, and tells the receiver why."""
         if self._ticket is not None:
             self.cancel()
             self._receiver.cancelled(why)
@@ -111,7 +118,8 @@ class Consumption:
             wait_s = self._quotas.wait_s(self._principal, Traffic.CONSUME)
             if wait_s:
                 loop = asyncio.get_running_loop()
-                self._pause = loop.call_later(min(max(wait_s, 0.001), _PAUSE_STEP_S), self._resume)
+                pause_s = min(max(wait_s, 0.001), _PAUSE_STEP_S)
+                self._pause = loop.call_later(pause_s, self._resume)
         return self._receiver.room() if self._pause is None else 0
 
     def _metered_deliver(self, message: SourcedMessage) -> None:
@@ -199,7 +207,7 @@ class ConsumingApi:
             return source, message, ready
 
     async def _authorize(self, queue: QueueHandle, ticket: Ticket) -> None:
-        if queue.resource:
+        if queue.resource:  # A reply mailbox has none.
             needed = queue_right(Action.CONSUME, queue.key, queue, ticket.context)
             await self._admission.authorize(ticket, None, lambda *_: (needed,))
 

@@ -12,6 +12,8 @@ from dataclasses import KW_ONLY, dataclass, fields
 from functools import cache
 from heapq import nsmallest
 from itertools import islice
+from operator import attrgetter
+from typing import NamedTuple
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.api.admin.connections.filters import Selection, address_text
@@ -41,7 +43,15 @@ _CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
 QueueNamer = Callable[[str, str], str]
 # Lists are ordered by negated held messages or 0, node, connection, and place in the connection.
 SortKey = tuple[int, ...]
-_Listed = tuple[SortKey, int, LiveConnection, ConsumerState | None]  # The int is its number.
+
+
+class _Listed(NamedTuple):
+    """An entry of a list: a connection, or one of its consumers."""
+
+    key: SortKey
+    number: int  # of the connection
+    connection: LiveConnection
+    consumer: ConsumerState | None
 
 
 @dataclass(eq=False, repr=False)
@@ -63,6 +73,7 @@ class LocalConnections:
         self._prefix = f"{self.router.node_id}-{self.started_at_ms % (1 << 24):06x}-"
 
     def find(self, connection_id: str) -> tuple[int, LiveConnection] | None:
+        """Returns the number and the connection, or None unless the id names one that is open."""
         number = connection_id.removeprefix(self._prefix)
         if number == connection_id or not number.isdecimal():
             return None
@@ -70,25 +81,26 @@ class LocalConnections:
         return None if connection is None else (int(number), connection)
 
     async def page(self, query: own.ConnectionQuery) -> own.ConnectionPage:
+        """Returns the first `query.count` matches after the sort key `query.after`."""
         selection = Selection(query.filter, self.router.catalog)
-        names = cache(self.queue_name)
+        name_queue = cache(self.queue_name)
         await self.table.refresh()
+        # Counting held messages takes requests to leaders, so the cheap filters come first.
         admitted = [
             (number, connection)
             for number, connection in self.table.snapshot().items()
             if selection.admits(f"{self._prefix}{number}", connection)
         ]
         await self.holdings.count(connection.activity for _, connection in admitted)
-        matches = [item async for item in self._matches(query, selection, admitted, names)]
+        matches = [item async for item in self._matches(query, selection, admitted, name_queue)]
         after = tuple(query.after)
-        later = (item for item in matches if item[0] > after)
+        later = (item for item in matches if item.key > after)
+        chosen = nsmallest(query.count, later, key=attrgetter("key"))
         page = own.ConnectionPage(total=len(matches))
-        infos = {}
-        for key, number, connection, consumer in nsmallest(
-            query.count, later, key=lambda item: item[0]
-        ):
+        infos: dict[int, pb.ConnectionInfo] = {}  # Consumers of one connection share its info.
+        for key, number, connection, consumer in chosen:
             if number not in infos:
-                infos[number] = self._info(number, connection, names)
+                infos[number] = self._info(number, connection, name_queue)
             if consumer is None:
                 page.items.add(key=key, connection=infos[number])
             else:
@@ -105,11 +117,11 @@ class LocalConnections:
         if (found := self.find(request.connection_id)) is None:
             return pb.DescribeConnectionResponse()
         number, connection = found
-        names = cache(self.queue_name)
+        name_queue = cache(self.queue_name)
         await self.holdings.count([connection.activity])
-        consumers = islice(_consumers_of(connection, names), DESCRIBED_CONSUMERS_MAX)
+        consumers = islice(_consumers_of(connection, name_queue), DESCRIBED_CONSUMERS_MAX)
         return pb.DescribeConnectionResponse(
-            connection=self._info(number, connection, names),
+            connection=self._info(number, connection, name_queue),
             channels=connection.channels(),
             consumers=[_consumer_info(consumer, None) for consumer in consumers],
         )
@@ -148,41 +160,44 @@ class LocalConnections:
         query: own.ConnectionQuery,
         selection: Selection,
         admitted: list[tuple[int, LiveConnection]],
-        names: QueueNamer,
+        name_queue: QueueNamer,
     ) -> AsyncIterator[_Listed]:
         node_id = self.router.node_id
-        work = 0
+        items_in_turn = 0
         lists_consumers = query.lists_consumers
         most_held_first = query.most_held_first
         for number, connection in admitted:
             connection_id = f"{self._prefix}{number}"
-            consumers = _consumers_of(connection, names)
+            consumers = _consumers_of(connection, name_queue)
             if lists_consumers:
                 has_text = selection.has_text(connection_id, connection)
                 for place, consumer in enumerate(consumers):
-                    work += 1
+                    items_in_turn += 1
                     if selection.matches_consumer(consumer, has_text):
-                        yield (0, node_id, number, place), number, connection, consumer
+                        key = 0, node_id, number, place
+                        yield _Listed(key, number, connection, consumer)
             elif selection.matches(connection_id, connection, consumers):
                 rank = -connection.held_messages() if most_held_first else 0
-                yield (rank, node_id, number, 0), number, connection, None
-            work += 1
-            if work >= _ITEMS_PER_TURN:
-                work = 0
+                key = rank, node_id, number, 0
+                yield _Listed(key, number, connection, None)
+            items_in_turn += 1
+            if items_in_turn >= _ITEMS_PER_TURN:
+                items_in_turn = 0
                 await asyncio.sleep(0)
 
     def _info(
-        self, number: int, connection: LiveConnection, names: QueueNamer
+        self, number: int, connection: LiveConnection, name_queue: QueueNamer
     ) -> pb.ConnectionInfo:
-        consumers = list(_consumers_of(connection, names))
+        consumers = list(_consumers_of(connection, name_queue))
         totals = {name: int(count) for name, count in connection.traffic()._asdict().items()}
+        host, port = connection.peer
         info = pb.ConnectionInfo(
             connection_id=f"{self._prefix}{number}",
             node_id=self.router.catalog.machine_of(self.router.node_id),
             worker=worker_of(self.router.catalog, self.router.node_id),
             protocol=connection.protocol,
-            host=connection.peer[0],
-            port=connection.peer[1],
+            host=host,
+            port=port,
             user=client_text(connection.user),
             client_name=client_text(connection.activity.name),
             client_library=client_text(connection.activity.library),
@@ -215,14 +230,15 @@ class LocalConnections:
         return ""
 
 
-def _consumers_of(connection: LiveConnection, names: QueueNamer) -> Iterator[ConsumerState]:
+def _consumers_of(connection: LiveConnection, name_queue: QueueNamer) -> Iterator[ConsumerState]:
     for consumer in connection.consumers():
         if consumer.topic and consumer.subscription and not consumer.queue:
-            consumer.queue = names(consumer.topic, consumer.subscription)
+            consumer.queue = name_queue(consumer.topic, consumer.subscription)
         yield consumer
 
 
 def _source_name(consumer: ConsumerState) -> str:
+    """Returns a short name of the queue, group or topic from which a consumer receives."""
     topic = consumer.topic.removeprefix("default/")
     native = f"{topic}: {consumer.subscription}" if consumer.subscription else topic
     return client_text(consumer.queue or consumer.group or native or consumer.name)

@@ -1,6 +1,10 @@
 """Searches a partition for a key, a dedup id, a dead letter or a redriven copy of a record.
 
 Nothing indexes these, because the hot path would pay for it, so every search is bounded.
+
+`search` scans backwards for a key or a dedup id. `find_letter` and `find_copy` follow a record to
+its dead letter, and to the copy that a redrive has made of that. Each batch has a `RecordRow` in
+the partition's index, and the row of a redriven batch has *notes* on where its records came from.
 """
 
 from __future__ import annotations
@@ -39,25 +43,28 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
     within = Deadline(STEP_S)
     scanned = response.range
     scanned.partition = local.partition
-    if request.window_only:
+    if request.window_only:  # Only the ids that the partition remembers for deduplication count.
         machine = store.machine
         now_ms = store.stamp().log_time_ms
-        if known := machine.dedup.find(request.dedup_id.encode(), machine.settings, now_ms):
-            response.offsets.append(known.base_offset)
+        if remembered := machine.dedup.find(request.dedup_id.encode(), machine.settings, now_ms):
+            response.offsets.append(remembered.base_offset)
         return response
+    # `end` moves down a batch at a time. The offsets from there on have been scanned.
     end = min(request.position or store.machine.visible_end, store.machine.visible_end)
     scanned.end_offset = end
-    yielded_at = 0
+    bytes_at_last_turn = 0
     fetcher = Fetcher()
     while (last := _last_before(store.machine, end)) is not None:
         if (row := await fetcher.read(store.find, last)) is None:
             break
         end = max(row.base_offset, store.machine.first_offset)
         response.scanned_bytes += BATCH_COST_BYTES
+        # The index shows which batches have dedup ids, so the others need not be read.
         if request.HasField("key") or row_features(row) & FEATURES["dedup_id"]:
             batch = await fetcher.read(store.batch, row)
             end = await _search_batch(local, request, response, batch, row.base_offset, end, last)
-        scanned.scanned_records += last + 1 - end - store.machine.compacted.count(end, last + 1)
+        compacted_records = store.machine.compacted.count(end, last + 1)
+        scanned.scanned_records += last + 1 - end - compacted_records
         if (
             len(response.offsets) >= request.matches_max
             or scanned.scanned_records >= request.records_max
@@ -65,8 +72,8 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
             or not within.left_s()
         ):
             break
-        if response.scanned_bytes - yielded_at >= _BYTES_PER_TURN:
-            yielded_at = response.scanned_bytes
+        if response.scanned_bytes - bytes_at_last_turn >= _BYTES_PER_TURN:
+            bytes_at_last_turn = response.scanned_bytes
             await asyncio.sleep(0)
     scanned.first_offset = end
     scanned.remaining_records = store.machine.count_records(0, end)
@@ -91,9 +98,9 @@ async def _search_batch(
         body = bodies[offset - base_offset]
         response.scanned_bytes += len(body)
         if (
-            wanted in body
-            and machine.redrives.present(offset, 1)
-            and machine.stored_bits(offset, 1)
+            wanted in body  # This is cheaper than decoding the record.
+            and machine.redrives.present(offset, 1)  # It was not redriven or purged,
+            and machine.stored_bits(offset, 1)  # nor removed in another way.
         ):
             record = records_pb2.Record.FromString(body)
             has_key = record.HasField("key") and record.key == wanted
@@ -122,35 +129,42 @@ async def find_letter(
     that has not been redriven or purged. `has_gaps` reports that one may have been deleted."""
     store = local.store
     position = max(request.from_offset, store.offset_appended_at(request.not_before_ms))
-    machine = store.machine
-    response = own.LinkResponse(
-        has_gaps=0 < position <= machine.first_offset
-        or bool(machine.holes.within(position - 1, machine.next_offset))
-        or bool(machine.compacted)
-    )
-    # `mark` is a byte string that the dead letter must contain. The broker stores dead letters
-    # uncompressed, so most batches are rejected without parsing.
-    mark = encoded([("offset", request.offset)])
-    size = 0
+    response = own.LinkResponse(has_gaps=_may_have_removed(store.machine, position))
+    mark = _mark_of(request)
+    scanned_bytes = 0
     turns = 0
-    if request.is_routed:
-        mark = DeathOrigin(
-            subscription=request.subscription, partition=request.partition, offset=request.offset
-        ).SerializeToString()
     fetcher = Fetcher()
-    while found := await fetcher.read(store.read, position, bytes_max=0):
-        if size >= LETTER_BYTES_MAX or not within.left_s():
+    while batches := await fetcher.read(store.read, position, bytes_max=0):
+        if scanned_bytes >= LETTER_BYTES_MAX or not within.left_s():
             response.is_partial = True
             break
-        stored = found[0]
+        stored = batches[0]
         if mark in stored.batch and _match_letter(local, request, stored, mark, response):
             break
         position = stored.row.next_offset
-        size += len(stored.batch) + BATCH_COST_BYTES
-        if size // _BYTES_PER_TURN > turns:
-            turns = size // _BYTES_PER_TURN
+        scanned_bytes += len(stored.batch) + BATCH_COST_BYTES
+        if scanned_bytes // _BYTES_PER_TURN > turns:
+            turns = scanned_bytes // _BYTES_PER_TURN
             await asyncio.sleep(0)
     return response
+
+
+def _may_have_removed(machine: PartitionMachine, position: int) -> bool:
+    """Returns whether records may be missing from a search that begins at `position`."""
+    if 0 < position <= machine.first_offset:  # The partition's start was trimmed up to there.
+        return True
+    return bool(machine.holes.within(position - 1, machine.next_offset) or machine.compacted)
+
+
+def _mark_of(request: own.LinkRequest) -> bytes:
+    """Returns bytes that the wanted dead letter must contain. The broker stores dead letters
+    uncompressed, so this rejects most batches without parsing."""
+    if request.is_routed:  # through a dead-letter exchange
+        origin = DeathOrigin(
+            subscription=request.subscription, partition=request.partition, offset=request.offset
+        )
+        return origin.SerializeToString()
+    return encoded([("offset", request.offset)])
 
 
 def _match_letter(
@@ -192,11 +206,12 @@ async def find_copy(
     response = own.LinkResponse()
     batches = 0
     fetcher = Fetcher()
-    latest = local.store.machine.redrives.last_returned
+    latest = local.store.machine.redrives.last_returned  # the offsets of the latest redrive
     first = request.from_offset
-    ranges = [(max(first, latest.start), latest.stop), (first, latest.start)]
-    if request.is_hinted:
+    if request.is_hinted:  # The caller expects the copy at this very offset.
         ranges = [(first, first + 1)]
+    else:
+        ranges = [(max(first, latest.start), latest.stop), (first, latest.start)]
     for position, end in ranges:
         while (position := local.store.machine.live_offset(position)) < end:
             if batches >= COPY_BATCHES_MAX or not within.left_s():
@@ -212,7 +227,7 @@ async def find_copy(
                     return response
                 if len(row.columns) > BATCH_COST_BYTES:
                     break  # Large notes use up the turn.
-            if row is None:
+            if row is None:  # The index has no further rows.
                 break
             await asyncio.sleep(0)
     return response
@@ -223,21 +238,25 @@ def _match_copy(
 ) -> bool:
     """Returns whether a batch holds the wanted copy, and if so describes it in the response."""
     redrive = redrive_of(machine, row)
-    # A mirror's copy has the ids of its source, so the names in the notes decide there.
-    wanted = "" if machine.mirror.role == Role.COPY else request.subscription_id
     if redrive is None:
         return False
-    addressee, notes = redrive
-    if wanted not in ("", addressee):
+    addressee_id, notes = redrive  # Only the subscription with this id receives the copies.
+    # A mirror's copy has the ids of its source, so the names in the notes decide there.
+    wanted_id = "" if machine.mirror.role == Role.COPY else request.subscription_id
+    if wanted_id not in ("", addressee_id):
         return False
-    response.has_gaps |= not notes.source_offsets
+    if not notes.source_offsets:
+        response.has_gaps = True
+    # The request has the offset of the original record, or with `by_dead_letter` of its letter.
     offsets = notes.source_offsets
     if request.by_dead_letter:
         is_topic = notes.dead_letter_topic_id in (request.topic_id, request.former_topic_id)
         if not is_topic or notes.dead_letter_partition != request.partition:
             return False
         offsets = notes.dead_letter_offsets
-    for index in (index for index, offset in enumerate(offsets) if offset == request.offset):
+    for index, offset in enumerate(offsets):
+        if offset != request.offset:
+            continue
         details = notes.details[notes.details_indexes[index]]
         if request.by_dead_letter or _is_from(details, request):
             response.details.CopyFrom(details)

@@ -1,4 +1,8 @@
-"""Explains why a record waits: for its time, its key, a consumer or an open transaction."""
+"""Explains why a record waits: for its time, its key, a consumer or an open transaction.
+
+TraceRecord shows these reasons. A queue reads its partition with a cursor, and keeps the records
+that it has passed but not leased in `Waiting` rows, each for a run of offsets with one history.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,8 @@ def queue_waits(
     *,
     sessionless_consumers: int,
 ) -> list[pb.TraceWait]:
-    """Returns every known reason to wait. Without `leader`, only replicated state is used."""
+    """Returns every known reason to wait. Without `leader`, only replicated state is used.
+    `sessionless_consumers` counts the Redis and MQTT clients, which `leader` does not list."""
     waits = [*_time_waits(subject, settings)]
     if leader is not None:
         waits += _policy_waits(subject, leader)
@@ -67,37 +72,57 @@ def queue_waits(
     return waits
 
 
-def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceWait]:
+def _expires_at_ms(subject: Subject, settings: QueueSettings) -> int:
+    """Returns the earlier of the record's own expiry and that by its queue's TTL, or 0 for none."""
     record = subject.record
-    history = subject.row.history
     stored_ms = subject.append_time_ms
-    expires_at_ms = record.expires_at_ms or (record.ttl_ms and stored_ms + record.ttl_ms)
-    if settings.rules is not None and subject.row_id:
-        expires_at_ms = history.expires_at_ms  # This includes the queue's TTL.
-    elif settings.rules is not None and (ttl_ms := settings.rules.ttl_ms_of(stored_ms)) is not None:
-        by_queue_ms = stored_ms + ttl_ms
-        expires_at_ms = min(expires_at_ms or by_queue_ms, by_queue_ms)
-    if 0 < expires_at_ms <= subject.now_ms:
+    by_record_ms = record.expires_at_ms
+    if not by_record_ms and record.ttl_ms:
+        by_record_ms = stored_ms + record.ttl_ms
+    if settings.rules is None:
+        return by_record_ms
+    if subject.row_id:
+        return subject.row.history.expires_at_ms  # This includes the queue's TTL.
+    queue_ttl_ms = settings.rules.ttl_ms_of(stored_ms)
+    if queue_ttl_ms is None:
+        return by_record_ms
+    by_queue_ms = stored_ms + queue_ttl_ms
+    return min(by_record_ms, by_queue_ms) if by_record_ms else by_queue_ms
+
+
+def _due_at_ms(subject: Subject) -> int:
+    """Returns when the record's delay or its retry backoff ends, or 0 if it has none."""
+    if subject.row.history.delivery_count:
+        return subject.row.due_at_ms
+    # A row of delayed records has only the earliest of their times.
+    record = subject.record
+    if record.deliver_at_ms:
+        return record.deliver_at_ms
+    return subject.append_time_ms + record.delay_ms if record.delay_ms else 0
+
+
+def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceWait]:
+    if 0 < _expires_at_ms(subject, settings) <= subject.now_ms:
         text = "Its time to live has passed, so it will be dropped or dead-lettered."
         yield pb.TraceWait(reason=pb.WAIT_REASON_EXPIRED, message=text)
-    due_at_ms = subject.row.due_at_ms
-    if not history.delivery_count:  # A row of delayed records has only the earliest of their times.
-        due_at_ms = record.deliver_at_ms or (record.delay_ms and stored_ms + record.delay_ms)
+    due_at_ms = _due_at_ms(subject)
     if due_at_ms > subject.now_ms:
         reason = pb.WAIT_REASON_NOT_DUE
         text = "It is not due yet."
-        if history.failed_attempts:
+        if subject.row.history.failed_attempts:
             reason = pb.WAIT_REASON_RETRY_BACKOFF
             text = "It failed and waits for its retry."
         yield pb.TraceWait(reason=reason, message=text, until_ms=due_at_ms)
 
 
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
+    """Yields the waits for key order, for the consumers' size limits, and for isolation."""
     backlog = leader.scheduler.backlog
     row_id = subject.row_id
     row = subject.row
-    is_held = leader.planner.update_hold()
-    if is_held or (leader.scheduler.groups.are_held and subject.record.HasField("key")):
+    is_partition_held = leader.planner.update_hold()
+    is_key_held = leader.scheduler.groups.are_held and subject.record.HasField("key")
+    if is_partition_held or is_key_held:
         text = (
             "The partition was added to the topic, and delivers once the older partitions are"
             " settled up to their boundary offsets."
@@ -122,6 +147,8 @@ def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWai
 
 
 def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
+    """Yields the wait for the record's message group: the records with its key, which all go to
+    the one session that owns the group."""
     groups = leader.scheduler.backlog.groups
     record = subject.record
     group = groups.find(crc32(record.key)) if groups and record.HasField("key") else None
@@ -159,10 +186,11 @@ def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[
 def _consumer_waits(
     subject: Subject, settings: QueueSettings, leader: QueueLeader, *, is_ready: bool
 ) -> Iterator[pb.TraceWait]:
+    """Yields at most one wait. `is_ready` means that no other reason to wait was found."""
     connected = [consumer for consumer in leader.consumers if consumer.detached is None]
     consumers = [*_selecting(connected, subject)]
-    # A long poll is only a watcher until there are ready records, and would take this one if it
-    # were ready. Likewise, credit comes to a partition only for ready records.
+    # A long poll is only a watcher until there are ready records, and a consumer's credit comes to
+    # a partition only then. Their absence therefore explains nothing unless the record is ready.
     if connected and not consumers:
         text = f"It matches the selector of no consumer. Connected: {len(connected)}."
         yield pb.TraceWait(reason=pb.WAIT_REASON_NOT_SELECTED, message=text)
@@ -192,11 +220,13 @@ def transaction_waits(machine: PartitionMachine, offset: int) -> Iterator[pb.Tra
     blocking = machine.transactions.blocking()
     if blocking is None or offset < machine.stable_offset:
         return
-    own = next((one for one in machine.transactions.writing.values() if one.holds(offset)), None)
-    if own is not None:
-        text = f"It belongs to {_named(own)}, and is delivered only if that commits."
-        yield _wait(pb.WAIT_REASON_IN_TRANSACTION, text, own)
-    if own is not blocking:
+    containing = next(
+        (one for one in machine.transactions.writing.values() if one.holds(offset)), None
+    )
+    if containing is not None:
+        text = f"It belongs to {_named(containing)}, and is delivered only if that commits."
+        yield _wait(pb.WAIT_REASON_IN_TRANSACTION, text, containing)
+    if containing is not blocking:
         text = (
             f"It waits behind {_named(blocking)}, which begins at offset {machine.stable_offset}."
         )
