@@ -2,6 +2,10 @@
 
 Every protocol's records pass this check. It reads each field that some consumer sees as the reply
 address, and resolves the address in each way that a responder may.
+
+`_reply_addresses` finds the addresses in a batch, `_names_in` lists the names that clients read in
+an address, and `ReplyRule._resources` finds what each name can refer to. The caller needs a right
+on all of those. As access rules, the checks raise a denial or return no further permissions.
 """
 
 from __future__ import annotations
@@ -52,15 +56,26 @@ _JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic)/")
 _JMS_SYNTAX = re.compile(rf"[,?\s\x00-\x20]|{_JMS_PREFIX.pattern}")
 # Java removes the characters up to the space from a name, and Python all white space.
 _BLANKS = "".join(one for one in map(chr, range(0x3001)) if one <= " " or one.isspace())
-# A URL or a mail address is never taken for a missing name.
+# Captures the first word of a name, with its separator. A URL or a mail address does not match.
 _PLAIN_NAME = re.compile(r"([A-Za-z0-9]{1,200}[._:-])[^@,?/]{0,200}(?<!\s)")
+# `exchange/key` or `type://exchange/key`, but no other URL
 _EXCHANGE_FORM = re.compile(r"(?:(?:direct|fanout|topic|headers)://)?[^/]+/(?!/)")
+# RabbitMQ's direct replies, and ActiveMQ's temporary destinations
 _GENERATED = re.compile(r"(?:amq\.rabbitmq\.reply-to|temp-(?:queue|topic)://ID:)[^/]*")
+# The first byte of a record's protocol data.
 _AMQP, _KAFKA, _SQS = (WireProtocol[name].value for name in ("AMQP", "KAFKA", "SQS"))
 # These are bits of the first byte of AMQP's property flags. Each property before `reply_to` is
 # listed with the size of its length prefix and its fixed size.
 _AMQP_REPLY_TO = 0x02
-_AMQP_EARLIER = ((0x80, 1, 0), (0x40, 1, 0), (0x20, 4, 0), (0x10, 0, 1), (0x08, 0, 1), (0x04, 1, 0))
+_AMQP_EARLIER = (
+    (0x80, 1, 0),  # content_type
+    (0x40, 1, 0),  # content_encoding
+    (0x20, 4, 0),  # headers
+    (0x10, 0, 1),  # delivery_mode
+    (0x08, 0, 1),  # priority
+    (0x04, 1, 0),  # correlation_id
+)
+# A table field `reply-to` with a string or bytes. It captures the low two bytes of their length.
 _AMQP_FIELD = re.compile(rb"\x08reply-to[Sx]\x00\x00(?=(..))", re.DOTALL)
 _AMQP10_ADDRESS = re.compile(r"/(queues|amq/queue|exchanges?)/([^/]*)(.*)", re.DOTALL)
 _SQS_JSON_AT = 18  # the offset of the JSON in SQS's protocol data
@@ -72,8 +87,8 @@ class ReplyRule:
 
     Clients also send addresses that name nothing, as Celery does with every task, and those pass.
     To keep that from revealing which names exist, a missing name is treated like an existing one if
-    another name begins with the same word. That still reveals the word. With `hides_names`, every
-    address therefore needs a right, whatever exists.
+    it is *near* one: they begin with the same word. That still reveals the word. With
+    `hides_names`, every address therefore needs a right, whatever exists.
     """
 
     def __init__(self, catalog: TopicCatalog, *, hides_names: bool = False) -> None:
@@ -134,7 +149,8 @@ class ReplyRule:
         return any(self._may_use(one, context) for one in meanings)
 
     def _may_use(self, resource: str, context: RequestContext) -> bool:
-        if context.has(Permission(Action.CONSUME, resource, via_subscription=resource[-1] != "*")):
+        is_exact = resource[-1] != "*"
+        if context.has(Permission(Action.CONSUME, resource, via_subscription=is_exact)):
             return True
         is_temporary = False
         if (queue := self._transient.get(resource)) is not None:
@@ -173,6 +189,8 @@ class ReplyRule:
     def _queue_resources(
         self, namespace: str, name: str, *, must_exist: bool = False
     ) -> Iterator[str]:
+        """Yields the name under which rights on this queue are granted, if the queue exists or,
+        without `must_exist`, if its name is near another."""
         try:
             key = f"{namespace}/{escape(name)}"
         except RequestRefused:  # No queue can have this name.
@@ -187,12 +205,12 @@ class ReplyRule:
 
     def _is_near_topic(self, namespace: str, topic: str) -> bool:
         """Returns whether the full name of a missing topic must pass for an existing one."""
-        other, _, name = topic.partition("/")
+        topic_namespace, _, name = topic.partition("/")
         if not is_topic_name(topic):
             return False
-        if other == namespace:
+        if topic_namespace == namespace:
             return self._is_near(namespace, name)
-        return self._catalog.has_topics_in(other)
+        return self._catalog.has_topics_in(topic_namespace)
 
     def _is_near(self, namespace: str, name: str) -> bool:
         """Returns whether a topic or a replicated queue begins with the same word."""
@@ -289,7 +307,8 @@ def _hidden_addresses(data: bytes) -> Iterator[bytes]:
     AMQP 1.0's data is skipped: its adapter ignores it unless the headers show its addresses.
     """
     if data.startswith(_AMQP):
-        if data[1:2] and data[1] & _AMQP_REPLY_TO:
+        has_property_flags = data[1:2] != b""
+        if has_property_flags and data[1] & _AMQP_REPLY_TO:
             yield _amqp_property(data)
         # Clients differ in which of several fields with one name they show.
         for field in _AMQP_FIELD.finditer(data) if _REPLY_TO in data else ():
@@ -300,6 +319,7 @@ def _hidden_addresses(data: bytes) -> Iterator[bytes]:
             headers = KafkaRecordDetails.FromString(data[1:]).headers
             yield from (one.value for one in headers if one.name == "reply-to")
     elif data.startswith(_SQS) and (_REPLY_TO in data or b"\\u" in data):
+        # JSON can spell the name with \u escapes. The member "a" has the message attributes.
         with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
             yield json.loads(data[_SQS_JSON_AT:])["a"]["reply-to"]["StringValue"].encode()
 
@@ -310,4 +330,5 @@ def _amqp_property(data: bytes) -> bytes:
     for flag, prefix_size, fixed_size in _AMQP_EARLIER:
         if data[1] & flag:
             at += prefix_size + fixed_size + int.from_bytes(data[at : at + prefix_size])
-    return data[at + 1 : at + 1 + int.from_bytes(data[at : at + 1])]
+    length = int.from_bytes(data[at : at + 1])
+    return data[at + 1 : at + 1 + length]

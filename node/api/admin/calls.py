@@ -1,4 +1,10 @@
-"""Lists the administrative calls, each with the permission that it needs."""
+"""Lists the administrative calls, each with the permission that it needs.
+
+`query`, `change` and `download` of Admission turn a handler and its access rules into a call. A
+change is audited, and a download counts against the caller's quota. An `AccessRule` names an action
+and the request's fields for the topic (by default `topic`) and the subscription. With None as its
+action, it only adds the caller's namespace to the topic's name.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +148,8 @@ class AdminApi:
         self.purge = change("Purge", subscriptions.purge, _ADMIN_SUBSCRIPTION)
         self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
         self.cancel_records = change("CancelRecords", records.cancel_records, _ADMIN_SUBSCRIPTION)
-        self._redrive = partial(
+        # `redrive` adds a last rule, which depends on the request, and so builds the call.
+        self._redrive_with_rule = partial(
             change,
             "Redrive",
             partial(_start_redrive, service),
@@ -241,7 +248,9 @@ class AdminApi:
                     # The search may read the topic. A rule denies any other caller.
                     if context.has(Permission(Action.ADMIN, name)):
                         sources = await self._sources_of(name, context)
-        return await self._redrive(partial(self._redrive_source_rule, sources))(request, context)
+        source_rule = partial(self._redrive_source_rule, sources)
+        call = self._redrive_with_rule(source_rule)
+        return await call(request, context)
 
     def _redrive_source_rule(
         self, sources: list[str], request: pb.RedriveRequest, context: RequestContext
@@ -263,7 +272,8 @@ class AdminApi:
     ) -> Iterator[Permission]:
         """Requires the action on the operation's topic, or on the cluster if it has none."""
         operation = self._catalog.operation(request.operation_id)
-        on_topic = Permission(action, (operation.owner_name or None) if operation else None)
+        topic_name = operation.owner_name if operation else ""
+        on_topic = Permission(action, topic_name or None)
         # A denial names the cluster, so that it does not reveal the topic.
         yield on_topic if context.has(on_topic) else Permission(action, effects=(on_topic,))
 
@@ -292,6 +302,7 @@ def _redrive_topic_rule(
 def _alter_topic_rule(
     request: pb.AlterTopicRequest, context: RequestContext
 ) -> Iterator[Permission]:
+    """Adding partitions needs only `alter`, and any other change `admin`."""
     if request.activate:  # The copy's dead letters may go anywhere, like the records of a restore.
         yield from IMPORT_ALL(request, context)
     changed = {field.name for field, _ in request.config.ListFields()}

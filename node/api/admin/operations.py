@@ -1,4 +1,8 @@
-"""Implements the calls that start, watch and cancel long-running operations."""
+"""Implements the calls that start, watch and cancel long-running operations.
+
+Each worker process is a *member* of the cluster. A node's first worker has the node's id, and its
+other workers have that id as their `parent_id`.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +157,7 @@ class AdminOperations:
             )
         if not force and member is not None and member.state != MemberState.DRAINED:
             await self._check_removable(member, deadline)
-            force = True
+            force = True  # The node is dead, so it cannot be drained first.
         start = c.StartOperation(
             kind=OperationKind.REMOVE_NODE,
             node_id=node_id,
@@ -164,16 +168,17 @@ class AdminOperations:
 
     async def _check_removable(self, member: Member, deadline: Deadline) -> None:
         """Raises NO_LEADER or OPERATION_CONFLICT unless an undrained node can be removed safely."""
-        seen = await self.leader_view(deadline)
-        if not seen.HasField("controller"):
+        view = await self.leader_view(deadline)
+        if not view.HasField("controller"):
             raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
         node_id = member.node_id
-        silent_ms = {node.node_id: node.silent_ms for node in seen.nodes}
+        silent_ms = {node.node_id: node.silent_ms for node in view.nodes}
+        # A node has been silent only for as long as all of its workers have.
         for worker in self.access.catalog.workers_of(node_id)[1:]:
             silence = self.cluster.silence_ms(worker.node_id)
             silent_ms[node_id] = min(silence, silent_ms.get(node_id, 0))
         alive = [n for n, silence in silent_ms.items() if silence < self.cluster.silence_ms_max]
-        lost, loss = self.cluster.lost_with(node_id, alive)
+        lost_count, loss_text = self.cluster.lost_with(node_id, alive)
         if node_id in alive:
             why = f"node {node_id} is alive and {member.state.name.lower()}: drain it first"
         elif silent_ms.get(node_id, 0) < self.cluster.dead_after_ms:
@@ -182,11 +187,11 @@ class AdminOperations:
                 f" come back: remove it when it was silent for"
                 f" {self.cluster.dead_after_ms / 1000:g} s"
             )
-        elif lost:
-            why = f"{lost} partitions have no majority without node {node_id}: start it again"
+        elif lost_count:
+            why = f"{lost_count} partitions have no majority without node {node_id}: start it again"
         else:
             return
-        raise RequestRefused("OPERATION_CONFLICT", f"{why}, or force its removal ({loss})")
+        raise RequestRefused("OPERATION_CONFLICT", f"{why}, or force its removal ({loss_text})")
 
     async def move_replica(
         self, request: pb.MoveReplicaRequest, call: Call
@@ -232,17 +237,18 @@ class AdminOperations:
             group_id = self.access.catalog.host_of(self.router.group_id(topic, request.partition))
         elif request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
+        is_controller = not request.topic
         note = c.NoteRecovery(group_id=group_id)
         recovery = self.cluster.recovery
         try:
             node_id = await recovery.choose(group_id, lost_nodes=lost_nodes)
-            if request.topic:
+            if not is_controller:
                 await self.access.command(lambda: note, c.Done, deadline)
             await recovery.go_on(group_id, node_id)
         except RecoveryRefused as error:
             raise RequestRefused("OPERATION_CONFLICT", str(error)) from error
-        await self.router.hold(group_id, deadline)
-        if not request.topic:
+        await self.router.hold(group_id, deadline)  # waits for the recovered group's leader
+        if is_controller:
             await self.access.command(lambda: note, c.Done, deadline)
         return pb.RecoverPartitionResponse(leader=self.router.leader(group_id))
 
@@ -262,6 +268,7 @@ class AdminOperations:
     async def get_operation(
         self, request: pb.GetOperationRequest, call: Call
     ) -> pb.GetOperationResponse:
+        """With `known_version`, waits up to `wait_ms` for the operation to change."""
         check_within("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
         deadline = Deadline.of(call, wait_ms=request.wait_ms)
         is_fresh = await self.access.fresh(deadline)

@@ -3,6 +3,10 @@
 The entries of each principal are cached until the catalog changes: those that allow in a RuleIndex,
 and those that deny in DenyRules. RoutedDenies extends a deny of `consume` to the destinations of
 the denied messages.
+
+Three kinds of resources have their own rules. A *channel* is an MQTT topic or a Redis channel. A
+*server-named* queue has a name that the broker generated, which identifies its owner. A *holding
+queue* stores the delayed messages of another topic, and follows the rights on that topic.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ class Authorizer:
         self._routed = RoutedDenies(catalog)
         self._version = -1  # the catalog's `edits` for which the caches are valid
         self._has_denies = False
-        self._common_names: tuple[str, ...] = ()  # `*`, if it has entries
+        self._common_names: tuple[str, ...] = ()  # the principal `*` (everyone), if it has entries
         # These have the same keys. Principals without entries are left out, which keeps the caches
         # within the catalog's limits.
         self._indexes: dict[str, RuleIndex] = {}
@@ -57,15 +61,20 @@ class Authorizer:
             return self._allows_channel(principal, permission.action, permission.channel, indexes)
         topic = permission.topic
         served_topic = None if topic is None else held_for(self._catalog, topic)
+        # The rights on a holding queue are those on the topic that it serves.
         if served_topic is not None:
             return self.allows(principal, _on_served_topic(permission, served_topic))
         if topic is not None and self._is_server_named(topic):
             return self._allows_owned(principal, permission, topic)
         if permission.is_temporary and self.is_user_of(principal, namespace_of(topic or "")):
             return True
-        name = permission.transactional_id
+        transactional_id = permission.transactional_id
         for index in indexes:
-            rules = index.matching(topic) if name is None else index.matching_id(name)
+            rules = (
+                index.matching(topic)
+                if transactional_id is None
+                else index.matching_id(transactional_id)
+            )
             for rule in rules:
                 if self._covers(rule, permission, principal):
                     return True
@@ -197,13 +206,13 @@ class Authorizer:
         namespace = namespace_of(queue)
         is_owner = server_named.is_owner(principal, queue)
         is_implied = permission.is_for_sending or (is_owner and permission.action in _OWNER_ACTIONS)
-        patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
+        unambiguous_patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
         if is_implied and self.is_user_of(principal, namespace):
             return True
         for index in self._indexes_of(principal):
             for rule in index.matching(queue):
-                is_named = is_owner or rule.topic in patterns
-                if is_named and self._covers(rule, permission, principal):
+                is_applicable = is_owner or rule.topic in unambiguous_patterns
+                if is_applicable and self._covers(rule, permission, principal):
                     return True
         return False
 
@@ -229,6 +238,7 @@ class Authorizer:
             if rule.action in _BLIND_ACTIONS:
                 return False
         elif rule.action is Action.READ and permission.action is Action.CONSUME:
+            # As in Kafka, `read` on a topic needs a right on the consumer group as well.
             name = permission.subscription
             return name is None or self.allows_group(principal, Action.CONSUME, name)
         elif rule.action not in (permission.action, Action.ADMIN):
@@ -273,6 +283,7 @@ class Authorizer:
         return self._catalog.acls_of(name)
 
     def _load(self, name: str) -> RuleIndex | None:
+        """Fills both caches for a principal or group, and returns None if it has no entries."""
         if not (rows := self._rows_of(name)):
             return None
         rows = list(filter(self._applies, rows))

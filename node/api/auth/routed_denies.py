@@ -6,7 +6,8 @@ destinations instead. The search goes backwards from the resource being read. Ro
 exist are covered by the *denied sources* that source_recorder.py has stored in the topics.
 
 An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping
-publishes records to MQTT. Places and forwards are defined in forwards.py.
+publishes records to MQTT. A *place* is a topic, a queue or an exchange. A *forward* is a route that
+is not a binding, such as that of a queue's dead letters or to an alternate exchange (forwards.py).
 """
 
 from __future__ import annotations
@@ -42,8 +43,13 @@ _RESULTS_MAX = 10_000
 _STEP_US = 30
 _BINDING_US = 3
 
-_Overlap = tuple[MappedFilter, str]  # a mapping's filter, and a denied filter that overlaps it
-_Inbound = tuple[TargetMappings, _Overlap]
+
+class _Inbound(NamedTuple):
+    """A filter of an inbound mapping, through which messages of denied MQTT topics can enter."""
+
+    target: TargetMappings
+    mapped: MappedFilter
+    denied_filter: str  # of a deny entry; it overlaps `mapped`
 
 
 class _Step(NamedTuple):
@@ -62,7 +68,7 @@ class RoutedDenies:
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._mappings = MappingDirectory(catalog)
-        self._version: object = None
+        self._version: object = None  # the state of the catalog for which both caches are valid
         self._results: dict[tuple[DenyRules, str, bool], bool] = {}  # by the arguments of `reach`
         # The results of `_inbound`, by rules and namespace.
         self._denied: dict[tuple[DenyRules, str], dict[Place, list[_Inbound]]] = {}
@@ -131,13 +137,15 @@ class RoutedDenies:
 
     def _search(self, rules: DenyRules, resource: str, is_outbound: bool) -> bool:
         forwards = forwards_of(self._catalog)
-        first = [_Step(topic_place(resource), None, is_outbound)]
+        first = [_Step(topic_place(resource), is_outbound=is_outbound)]
         if not is_outbound:
             # Exchanges count too, or the principal could bind a queue to one.
             first.append(_Step(exchange_place(resource)))
         checked = set[str]()
         for step, sources in self._upstream(rules, first):
-            if (is_outbound or step not in first) and rules.refuses(_reading(step)):
+            # The caller checks the resource itself, unless it is read through a mapping.
+            is_indirect = is_outbound or step not in first
+            if is_indirect and rules.refuses(_reading(step)):
                 return True
             if forwards.may_lack_sources(rules, step.place):
                 return True
@@ -154,35 +162,39 @@ class RoutedDenies:
         # Mirrored routes feed nothing but copies.
         is_copy = is_standing_by(catalog, catalog.topic_by_name(first[0].place.resource))
         pending: list[Iterable[_Step]] = [first]
-        seen: set[tuple[Place, bool]] = set()
-        seen_keys: set[object] = set()
-        count = -len(first)
+        seen: set[tuple[Place, bool]] = set()  # with `is_outbound`; their feeders are pending
+        seen_keys: set[object] = set()  # the forwards that `_forwarded` has followed
+        cost = -len(first)  # The starting points are free.
         for step in chain.from_iterable(pending):  # The list grows.
             place = step.place
             route = step.route
             binding = route if isinstance(route, StoredBinding) else None
             inbound = () if step.is_outbound else self._inbound(rules, place)
             is_new = (place, step.is_outbound) not in seen
+            # A place is visited again through another binding, which may let other forwards or
+            # mappings pass. Without those, there is nothing more to find.
             if binding and not (is_new or inbound or forwards.leading_to(place)):
                 continue
             keys = self._routing_keys(place, binding)
-            count += len(inbound) + len(keys) or 1
-            if count > FORWARDING_BINDINGS_MAX:
+            cost += max(1, len(inbound) + len(keys))
+            if cost > FORWARDING_BINDINGS_MAX:
                 yield step, {ANY_SOURCE}
                 return
             if binding and not is_copy and awaits_promotion(catalog, binding):
                 continue
             sources = self._recorded(step)
-            for target, (mapped, denied) in inbound:
-                if self._lets_in((target, (mapped, denied)), binding, is_copy):
-                    sources.add(f"{MQTT_TOPIC_PREFIX}{target.namespace}/{denied}")
+            for mapping in inbound:
+                if self._lets_in(mapping, binding, is_copy):
+                    namespace = mapping.target.namespace
+                    sources.add(f"{MQTT_TOPIC_PREFIX}{namespace}/{mapping.denied_filter}")
             yield step, sources
             pending.append(self._forwarded(step, keys, seen_keys))
             if is_new:
                 seen.add((place, step.is_outbound))
-                pending.append(self._sources(step))
+                pending.append(self._feeders(step))
 
     def _recorded(self, step: _Step) -> set[str]:
+        """Returns the denied sources that are stored for the step's place."""
         if step.place.is_exchange:
             return set()
         sources = forwards_of(self._catalog).denied_sources(step.place.resource)
@@ -213,46 +225,52 @@ class RoutedDenies:
                 seen.add(group)
                 yield from (_Step(one.source, one, step.is_outbound) for one in by_key[key])
 
-    def _sources(self, step: _Step) -> Iterator[_Step]:
+    def _feeders(self, step: _Step) -> Iterator[_Step]:
         """Yields what feeds a place through bindings and outbound mappings, or as its original."""
         catalog = self._catalog
         place = step.place
         topic = None if place.is_exchange else catalog.topic_by_name(place.resource)
         for binding in self._bindings_to(place, topic):
-            yield _Step(Place(binding.namespace, binding.source, True), binding, step.is_outbound)
+            exchange = Place(binding.namespace, binding.source, is_exchange=True)
+            yield _Step(exchange, binding, step.is_outbound)
         if topic is None:
             return
         for name in former_names(topic.name, topic.former_names):
             yield _Step(topic_place(name), None, step.is_outbound)
         forwards = forwards_of(catalog)
         outbound = self._mappings.outbound()
+        # Forwards name a queue, whose topic can have another name.
         for row in catalog.objects_of_topic(topic.topic_id):
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name
             if is_alias and forwards.leading_to(alias := topic_place(row.name)):
                 yield _Step(alias, None, step.is_outbound)
-        own = outbound.get(topic.topic_id)
-        if own is not None and own.exchange:
-            yield _Step(Place(own.namespace, own.exchange, True), None, step.is_outbound)
+        # A mapping out of an exchange collects its messages in a topic.
+        mapping = outbound.get(topic.topic_id)
+        if mapping is not None and mapping.exchange:
+            exchange = Place(mapping.namespace, mapping.exchange, is_exchange=True)
+            yield _Step(exchange, None, step.is_outbound)
+        # The queues of MQTT can receive from every outbound mapping of their namespace.
         if place.name.startswith((model.SESSION_QUEUE_PREFIX, model.SHARE_QUEUE_PREFIX)):
             for topic_id, target in outbound.items():
                 if target.namespace == place.namespace and (read := catalog.topic_by_id(topic_id)):
-                    yield _Step(topic_place(read.name), None, True)
+                    yield _Step(topic_place(read.name), is_outbound=True)
 
     def _inbound(self, rules: DenyRules, place: Place) -> Sequence[_Inbound]:
         """Returns the mappings that bring denied MQTT topics to a place."""
         if (by_place := self._denied.get((rules, place.namespace))) is None:
             by_place = {}
-            for target, overlap in self._denied_mappings(rules, place.namespace):
+            for inbound in self._denied_mappings(rules, place.namespace):
+                target = inbound.target
                 topic = self._catalog.topic_by_id(target.row.topic_id)
-                exchange = Place(target.namespace, target.exchange, True)
-                fed = topic_place(topic.name) if topic else exchange
-                by_place.setdefault(fed, []).append((target, overlap))
+                exchange = Place(target.namespace, target.exchange, is_exchange=True)
+                destination = topic_place(topic.name) if topic else exchange
+                by_place.setdefault(destination, []).append(inbound)
             self._denied[rules, place.namespace] = by_place
         return by_place.get(place, ())
 
     def _lets_in(self, inbound: _Inbound, binding: StoredBinding | None, is_copy: bool) -> bool:
         """Returns whether a denied MQTT topic passes both the mapping and the binding."""
-        target, (mapped, denied) = inbound
+        target, mapped, denied = inbound
         if target.exchange and not is_copy and awaits_promotion(self._catalog, target.row):
             return False
         return binding is None or overlaps(denied, self._filter_of(binding, mapped))
@@ -261,8 +279,9 @@ class RoutedDenies:
         for denied in rules.unreadable_filters(namespace):
             for target in self._mappings.all():
                 if target.namespace == namespace and target.row.kind == MQTT_INBOUND_KIND:
-                    matching = (one for one in target.filters if overlaps(denied, one.topic_filter))
-                    yield from ((target, (one, denied)) for one in matching)
+                    for mapped in target.filters:
+                        if overlaps(denied, mapped.topic_filter):
+                            yield _Inbound(target, mapped, denied)
 
     def _bindings_to(self, place: Place, topic: model.Topic | None) -> Iterable[StoredBinding]:
         catalog = self._catalog
@@ -289,7 +308,9 @@ class RoutedDenies:
         if not mapped.swaps_dots or mapped.topic_filter.startswith("$"):
             return mapped.topic_filter
         levels = ["+" if level == "*" else level for level in name.split("/")]
-        return "/".join(levels[: levels.index("#") + 1] if "#" in levels else levels)
+        if "#" in levels:  # A binding can continue after `#`, but a filter cannot.
+            levels = levels[: levels.index("#") + 1]
+        return "/".join(levels)
 
 
 def _reading(step: _Step) -> Permission:

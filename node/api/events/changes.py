@@ -55,6 +55,7 @@ from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_SETTLED
 
 R = TypeVar("R")
 
+# An alteration is logged only if it changes one of these settings.
 _LIMITS = frozenset(
     (
         *QUEUE_FIELDS,
@@ -108,9 +109,9 @@ _IN_DOUBT = "the request did not finish, and may have taken effect"
 class _Before:
     """Holds what is known of a resource just before an operation."""
 
-    event: StoredEvent
-    target: Target | None = None
-    count: MessageCount | None = None
+    event: StoredEvent  # still without the outcome and the caller
+    target: Target | None = None  # its catalog rows; None if it is missing or an exclusive queue
+    count: MessageCount | None = None  # None if its messages were not counted
 
 
 def caller_of(context: RequestContext) -> EventCaller:
@@ -136,16 +137,17 @@ class ChangeEvents:
     ) -> R:
         """Runs an authorized operation, whose name and request are those of the audit log."""
         named = _resources(operation, request, context)
-        resources = await ask_each(named, partial(self._before, operation)) if named else []
+        states_before = await ask_each(named, partial(self._before, operation)) if named else []
         caller = caller_of(context)  # The connection may have closed by the end.
         try:
             response = await run()
         except BaseException as error:
-            if not (isinstance(error, RequestRefused) and error.error.outcome_known):
-                for event in filter(None, map(_in_doubt, resources)):
+            is_outcome_known = isinstance(error, RequestRefused) and error.error.outcome_known
+            if not is_outcome_known:
+                for event in filter(None, map(_in_doubt, states_before)):
                     self.log.add(replace(event, caller=caller))
             raise
-        events = [await self._after(before, response) for before in resources]
+        events = [await self._after(before, response) for before in states_before]
         events += _administrative_events(operation, request, response, context)
         deadline = Deadline(min(WAIT_S, Deadline.of(context).left_s()))
         for event in filter(None, events):
@@ -172,7 +174,7 @@ class ChangeEvents:
         """Returns the event for a successful operation, or None if there is nothing to record."""
         event = before.event
         target = before.target
-        current = target.current() if target else None
+        current = target.current() if target else None  # None if it has been deleted
         match _EFFECTS[event.operation]:
             case _Effect.DELETES if isinstance(response, queues_pb2.DeleteQueueResponse):
                 return _queue_deletion(before, response) if response.existed else None
@@ -184,7 +186,8 @@ class ChangeEvents:
                 after = await self.log.count(current)
                 if before.count is None or after is None:
                     return event
-                return replace(event, messages=max(0, after.passed - before.count.passed))
+                skipped = max(0, after.passed - before.count.passed)
+                return replace(event, messages=skipped)
             case _Effect.ALTERS if target and current and current != target:
                 detail = describe_difference(_own_limits(target), _own_limits(current))
                 return replace(event, detail=detail) if detail else None
@@ -194,7 +197,7 @@ class ChangeEvents:
 def _resources(operation: str, request: Message, context: RequestContext) -> list[EventResource]:
     if operation not in _EFFECTS:
         return []
-    if isinstance(request, AuditedObject):
+    if isinstance(request, AuditedObject):  # a Kafka group, with a subscription in each topic
         return [part_of_topic(topic, request.name) for topic in request.topics]
     has_policy = isinstance(request, queues_pb2.DeclareQueueRequest) and request.HasField("policy")
     if operation == "DeclareQueue" and not has_policy:

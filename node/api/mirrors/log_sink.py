@@ -2,6 +2,9 @@
 
 The *driver*, in node/protocols/, reads the source. It keeps the catalog in step through a LogSink,
 and writes each partition through a PartitionSink, at the source's offsets.
+
+The catalog is changed through MirroredRows, of which one with nothing but a key is a deletion.
+`is_shared` marks a share group, which becomes a queue. A consumer group becomes a position.
 """
 
 from __future__ import annotations
@@ -85,6 +88,11 @@ class CopiedOffset(NamedTuple):
     is_shared: bool = False
 
 
+class _Group(NamedTuple):
+    name: str
+    is_shared: bool
+
+
 class LogSink:
     """Changes the topics for one run of a mirror. They are named by their ids at the source. The
     methods raise RequestRefused."""
@@ -92,7 +100,7 @@ class LogSink:
     def __init__(self, run: MirrorRun) -> None:
         self._run = run
         self._catalog = run.context.catalog
-        self._sent: dict[str, CopiedTopic] = {}
+        self._sent: dict[str, CopiedTopic] = {}  # the topics of the last `put_topics`
         self._pace = WorkPace()
 
     def copies(self) -> list[Topic]:
@@ -107,7 +115,8 @@ class LogSink:
 
     async def put_topics(self, topics: Mapping[str, CopiedTopic], deleted: Iterable[str]) -> None:
         """Creates or changes topics, and sets the copies of deleted ones aside."""
-        gone = [*deleted, *(one for one in self.refused(keys.TOPIC) if one not in topics)]
+        obsolete_refusals = (one for one in self.refused(keys.TOPIC) if one not in topics)
+        gone = [*deleted, *obsolete_refusals]
         rows = []
         if gone:  # This comes first, because a topic that is copied anew needs new replicas.
             for topic_id in gone:
@@ -128,7 +137,8 @@ class LogSink:
         node_id, term = router.leadership(CONTROLLER_GROUP_ID) or (0, 0)
         if node_id != router.node_id:
             raise RequestRefused("OPERATION_CONFLICT", "another node has taken the mirror over")
-        return term, 1 + int(asyncio.get_running_loop().time() * 1e6)
+        now_us = int(asyncio.get_running_loop().time() * 1e6)
+        return term, 1 + now_us
 
     def refused(self, kind: str) -> list[str]:
         """Returns the ids of the rows of a kind that the catalog has refused."""
@@ -185,8 +195,8 @@ def _with_growths(row: Topic, copy: Topic) -> Topic:
 class PartitionSink:
     """Makes and applies the commands for one partition. Each of them may be repeated.
 
-    `stored` describes the partition after the latest write. Its `lineage` is the driver's own note,
-    and is empty until the first one.
+    `stored` describes the partition after the latest write. Its `lineage` is a text that the driver
+    keeps there through `note`. It is empty in a partition that the driver has not begun to copy.
     """
 
     def __init__(self, run: MirrorRun, topic: Topic, partition: int) -> None:
@@ -194,7 +204,7 @@ class PartitionSink:
         self._run = run
         self.topic = topic
         self._partition = partition
-        self._committed: dict[tuple[str, bool], CopiedOffset] = {}  # by name and `is_shared`
+        self._committed: dict[_Group, CopiedOffset] = {}  # what `commit` has written
 
     async def open(self) -> None:
         """Learns where the partition ends. Raises RequestRefused."""
@@ -213,13 +223,14 @@ class PartitionSink:
         """
         base_offset = copied.base_offset
         span = copied.next_offset - copied.base_offset
-        if not copied.offsets:
+        if not copied.offsets:  # The batch is only a gap.
             return c.Append(OWN_STAMP, b"", span, expected_next_offset=base_offset, kept=0)
         try:
             append, _ = yield from ingest_steps(copied.batch, _LIMITS, has_producer=False)
         except BatchRefused as refused:
             raise RequestRefused(refused.reason, refused.message) from refused
         if append.record_count < span:
+            # The batch has gaps. It takes up all its offsets, and `kept` has a bit for each record.
             deltas = [offset - base_offset for offset in copied.offsets]
             append.batch = (
                 copied.batch + OpaqueRecordBatch(offset_deltas=deltas).SerializeToString()
@@ -231,9 +242,8 @@ class PartitionSink:
         if copied.has_append_times:
             mark_batch(append, SOURCE_TIMED)
         now_ms = self._run.context.now_ms()
-        append.stamp = c.MirroredStamp(
-            0, copied.time_ms if 0 <= copied.time_ms < now_ms else now_ms
-        )
+        time_ms = copied.time_ms if 0 <= copied.time_ms < now_ms else now_ms
+        append.stamp = c.MirroredStamp(0, time_ms)
         append.expected_next_offset = base_offset
         return append
 
@@ -257,31 +267,15 @@ class PartitionSink:
     ) -> None:
         """Stores the offsets of all groups, where None keeps the former one. No offset passes the
         copied records, or a group would skip new ones after a forced promotion."""
-        topic_id = self.topic.source_id
-        changed = {}
-        commits = []
-        commands: list[Command] = []
-        for name, given in offsets.items():
-            copied = given and self._storable(given)
-            if copied is None or copied == self._committed.get((name, copied.is_shared)):
-                continue
-            changed[name, copied.is_shared] = copied
-            key = subscription_id(topic_id, name, copied.is_shared)
-            if copied.is_shared:
-                commands += _start_queue(key, copied.offset)
-            else:
-                position = self.stored.first_offset if copied.offset < 0 else copied.offset
-                group_mark = c.GroupMark(*mark, copied.offset, copied.leader_epoch)
-                commits.append(c.PositionCommit(key, position, None, copied.metadata, group_mark))
-        for batch in slices(commits, _COMMITS_PER_COMMAND):
-            commands.append(c.CommitPositions(OWN_STAMP, tuple(batch)))
-        gone = [
-            (name, is_shared)
-            for name, is_shared in self._committed
-            if name not in offsets or (name, not is_shared) in changed
-        ]
+        changed = self._changed_offsets(offsets)
+        commands = self._commit_commands(changed, mark)
+        gone = []
+        for group in self._committed:
+            has_changed_type = _Group(group.name, not group.is_shared) in changed
+            if group.name not in offsets or has_changed_type:
+                gone.append(group)
         if gone:
-            ids = tuple(subscription_id(topic_id, *one) for one in gone)
+            ids = tuple(subscription_id(self.topic.source_id, *group) for group in gone)
             commands.append(c.DropPositions(OWN_STAMP, ids))
         for group in gone:
             del self._committed[group]
@@ -290,6 +284,36 @@ class PartitionSink:
         if commands:
             await self._run.write(self.topic, self._partition, commands)
         self._committed.update(changed)
+
+    def _changed_offsets(
+        self, offsets: Mapping[str, CopiedOffset | None]
+    ) -> dict[_Group, CopiedOffset]:
+        changed = {}
+        for name, given in offsets.items():
+            if given is None:
+                continue
+            copied = self._storable(given)
+            group = _Group(name, copied.is_shared)
+            if copied != self._committed.get(group):
+                changed[group] = copied
+        return changed
+
+    def _commit_commands(
+        self, changed: Mapping[_Group, CopiedOffset], mark: tuple[int, int]
+    ) -> list[Command]:
+        commits = []
+        commands: list[Command] = []
+        for group, copied in changed.items():
+            key = subscription_id(self.topic.source_id, group.name, group.is_shared)
+            if group.is_shared:
+                commands += _start_queue(key, copied.offset)
+            else:
+                position = self.stored.first_offset if copied.offset < 0 else copied.offset
+                group_mark = c.GroupMark(*mark, copied.offset, copied.leader_epoch)
+                commits.append(c.PositionCommit(key, position, None, copied.metadata, group_mark))
+        for batch in slices(commits, _COMMITS_PER_COMMAND):
+            commands.append(c.CommitPositions(OWN_STAMP, tuple(batch)))
+        return commands
 
     def _storable(self, given: CopiedOffset) -> CopiedOffset:
         """Limits an offset to the copied records, and to what the machine version can store."""

@@ -66,7 +66,11 @@ class WaitingRetained:
 
 @dataclass(slots=True)
 class _WaitingLive:
-    """Holds live messages with their sizes. The counts order them with a session's backlog."""
+    """Holds live messages with their sizes. The counts order them with a session's backlog.
+
+    From the front, `messages` has the `due` ones, those without a constraint, the `deferred` ones,
+    and the `unplaced` ones. Without a persistent session, all three counts stay 0.
+    """
 
     messages: deque[tuple[MqttMessage, int]] = field(default_factory=deque)
     size_bytes: int = 0
@@ -87,9 +91,10 @@ class DeliveryQueue:
     def __init__(
         self, receiver: Receiver, access: MqttAccess, receive_max: int, parts: MqttParts
     ) -> None:
-        self.in_flight: dict[int, Lease | None] = {}  # by packet id
+        # The unacknowledged deliveries by packet id. Only a shared subscription's have a lease.
+        self.in_flight: dict[int, Lease | None] = {}
         self.retained = WaitingRetained()
-        self.on_room: Callable[[], None] | None = None
+        self.on_room: Callable[[], None] | None = None  # tells the queues to deliver again
         # Asks the persistent session whether this many new live messages must wait for its backlog.
         self.defer_live: Callable[[int], bool] | None = None
         self._receiver = receiver
@@ -105,7 +110,7 @@ class DeliveryQueue:
         self._ids_used = 0
         self._owes_room = True  # A queue has asked for room since the last call of `on_room`.
         self._is_closed = False
-        self._pause: asyncio.TimerHandle | None = None
+        self._pause: asyncio.TimerHandle | None = None  # While it is set, `take` returns nothing.
 
     # --- the sources
 
@@ -120,6 +125,7 @@ class DeliveryQueue:
 
     @property
     def spare_room(self) -> int:
+        """The free slots of the client's window, or 0 if further messages would only use memory."""
         if self._is_closed or self._ready_bytes >= _SMALL_BYTES:
             return 0
         is_buffering = self._parts.counters.read_ahead_bytes_now > _SMALL_BYTES
@@ -212,6 +218,7 @@ class DeliveryQueue:
         self._receiver.wake()
 
     def _is_too_much(self, held: int) -> bool:
+        """Returns whether the node is at its bound, and `held` bytes are too many to be exempt."""
         return held >= _SMALL_BYTES and self._parts.waiting.total >= NODE_WAITING_BYTES_MAX
 
     def _hold_retained(self, size: int) -> None:
@@ -223,6 +230,7 @@ class DeliveryQueue:
         self._parts.waiting.total += size
 
     def _new_id(self, lease: Lease | None) -> int:
+        """Puts a delivery in flight under the next free id, cycling through OWN_IDS."""
         while (packet_id := OWN_IDS[self._ids_used % len(OWN_IDS)]) in self.in_flight:
             self._ids_used += 1
         self._ids_used += 1
@@ -263,11 +271,17 @@ class DeliveryQueue:
         return None
 
     def _review(self) -> bool:
-        """Follows a change of rights. Returns False if the connection ends, which is the only way
-        to withdraw a stored message that has its packet id."""
+        """Checks the next stored message after a change of rights, until nothing is waiting.
+
+        Returns False if the connection ends, which is the only way to withdraw a stored message
+        that has its packet id.
+        """
         if not (self._ready or self.retained.messages or self._live.messages):
             self._access.has_changed = False
-        message = self._ready[0][0].message if self._ready else None
+        if not self._ready:
+            return True
+        delivery, _size, _lease = self._ready[0]
+        message = delivery.message
         if message is None or self._access.may_receive(message.topic):
             return True
         refused = denied("the right to a message has ended just before its delivery")

@@ -1,4 +1,8 @@
-"""Defines the calls of ProvisioningService.
+"""Defines the calls of ProvisioningService, with which a definitions file is compared and applied.
+
+A Resource is a topic, a subscription or a queue. Its `storage` configures the topic, and its
+`delivery` the subscription. `wanted` is the resource in the file, and `current` the existing one.
+A request to change a resource has its `id`, and a request to create one has none.
 
 A change is checked here as a whole, and then made by the ordinary calls, each of which is
 authorized and audited. Its steps are not atomic, but repeating it completes them.
@@ -55,7 +59,7 @@ class ProvisioningApi:
     _estimator: ImpactEstimator
     _admission: Admission
     _usage: NamespaceUsage
-    _other_apis: Sequence[object]  # See CallTrial.
+    _other_apis: Sequence[object]  # the further APIs whose calls CheckCalls can try out
 
     def __post_init__(self) -> None:
         self._access = self._topics.access
@@ -137,9 +141,10 @@ class ProvisioningApi:
         current = self._find(wanted, context)
         if request.id and (current is None or current.id != request.id):
             raise _changed_meanwhile()
-        left_to_trial = ["QUOTA"] if request.validate_only else []  # The file may raise a quota.
+        # The same file may raise a quota, so a validation leaves quotas to CheckCalls.
+        tolerated = ["QUOTA"] if request.validate_only else []
         if current is None:
-            with ignoring(*left_to_trial):
+            with ignoring(*tolerated):
                 await self._check_new_topic(wanted, context)
             return None, None
         topic = self._access.topic_here(current.topic, None)
@@ -154,7 +159,7 @@ class ProvisioningApi:
         if changes_storage:
             alteration = self._alteration(current, wanted)
             alteration.validate_only = True
-            with ignoring(*left_to_trial):
+            with ignoring(*tolerated):
                 await self._topics.alter_topic(alteration, context)
         if not request.validate_only:
             return current, None
@@ -168,27 +173,36 @@ class ProvisioningApi:
         return current, impact
 
     def _find(self, wanted: pb.Resource, context: RequestContext) -> pb.Resource | None:
-        """Raises RequestRefused if a resource of another kind is in the way."""
+        """Returns the existing resource with the wanted name, or None. Raises RequestRefused if a
+        resource of another kind is in the way."""
         name = wanted.topic
         if wanted.queue and (queue := self._listing.queues.get(rules.key_of(wanted))):
             name = queue.topic
             require(context, [Permission(Action.ADMIN, name, alias=queue.key)])
         topic = self._catalog.topic_by_name(name)
-        for one in self._listing.of_topic(topic) if topic else ():
-            is_same = one.subscription == wanted.subscription
-            if one.queue == wanted.queue and (one.queue or is_same):
-                return one
-            if is_same or (one.HasField("storage") and not wanted.subscription):
-                other = "queue" if one.queue else "subscription"
+        if topic is None:
+            return None
+        for existing in self._listing.of_topic(topic):
+            has_same_subscription = existing.subscription == wanted.subscription
+            # A queue is identified by its name, and anything else by its subscription's, if any.
+            if existing.queue == wanted.queue and (existing.queue or has_same_subscription):
+                return existing
+            owns_wanted_topic = existing.HasField("storage") and not wanted.subscription
+            if has_same_subscription or owns_wanted_topic:
+                other = "queue" if existing.queue else "subscription"
                 raise RequestRefused("ALREADY_EXISTS", f"it exists as a {other}")
         return None
 
     async def _check_new_topic(self, wanted: pb.Resource, context: RequestContext) -> None:
-        """Checks what depends on the cluster. Most queues ask for nothing of that kind."""
+        """Validates the creation of the resource's topic. For a queue, that is skipped unless it
+        has a setting whose validity depends on the cluster."""
         storage = wanted.storage
-        is_special = storage.replication_factor or storage.placement or asks_for_tiering(storage)
-        is_checked = not wanted.subscription or (wanted.queue and is_special)
-        if is_checked and self._catalog.topic_by_name(wanted.topic) is None:
+        depends_on_cluster = (
+            storage.replication_factor or storage.placement or asks_for_tiering(storage)
+        )
+        is_topic = not wanted.subscription
+        needs_check = is_topic or (wanted.queue and depends_on_cluster)
+        if needs_check and self._catalog.topic_by_name(wanted.topic) is None:
             request = admin.CreateTopicRequest(
                 name=wanted.topic, config=storage, validate_only=True
             )
@@ -274,7 +288,8 @@ class ProvisioningApi:
     async def _redeclare_stream(
         self, current: pb.Resource, wanted: pb.Resource, context: RequestContext
     ) -> None:
-        """Replaces what clients must repeat. The limits themselves are settings of the topic."""
+        """Replaces the arguments with which clients must declare a stream queue. Its limits are
+        settings of the topic, and are changed there."""
 
         def make() -> t.AlterSubscription:
             if (row := self._catalog.subscription_by_id(current.id)) is None:
