@@ -1,5 +1,10 @@
 """Gives services access to the catalog: reads with the freshness that a request needs, commands
-with retries, and refusals translated into public errors."""
+with retries, and refusals translated into public errors.
+
+Every node has a replica of the catalog, which may lag behind the controller. To *catch up* is to
+wait until it includes all committed changes. `current` insists on that, `fresh` tries it briefly,
+and the methods that end in `_here` read the replica as it is.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ from node.store.metadata.routing.apply import full_routing_limit
 from node.store.metadata.routing.filter_index import has_filters
 from node.store.metadata.shared import model as shared_model
 from node.store.metadata.topics import commands as t
-from node.store.metadata.topics.apply import subscription_limits
+from node.store.metadata.topics.apply import LimitUsage, subscription_limits
 from node.store.metadata.topics.model import (
     GROUPS_TOPIC,
     GROWTHS_MAX,
@@ -245,8 +250,12 @@ class CatalogAccess:
                 command = make()
         if command is None or not self._is_batched(command):
             return await self.command(make, reply_type, deadline)
-        first = [command]  # The first attempt uses this command, and retries call `make` again.
-        return await self.submit(lambda: first.pop() if first else make(), reply_type, deadline)
+        unproposed = [
+            command
+        ]  # The first attempt uses this command, and retries call `make` again.
+        return await self.submit(
+            lambda: unproposed.pop() if unproposed else make(), reply_type, deadline
+        )
 
     async def submit(
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
@@ -310,9 +319,11 @@ class CatalogAccess:
             self._turns.release()
 
     async def _propose_all(
-        self, wanted: Sequence[tuple[c.CatalogCommand, Deadline]]
+        self, requests: Sequence[tuple[c.CatalogCommand, Deadline]]
     ) -> Sequence[c.CatalogReply]:
-        commands, deadlines = zip(*wanted, strict=True)
+        """Proposes the commands as one, and returns a reply for each. If the whole batch is
+        refused, each command gets that refusal."""
+        commands, deadlines = zip(*requests, strict=True)
         command = c.CommandBatch(commands=commands) if len(commands) > 1 else commands[0]
         reply = await self.controller.propose(command, timeout_ms=_earliest_ms(deadlines))
         return reply.replies if isinstance(reply, c.BatchApplied) else [reply] * len(commands)
@@ -368,33 +379,28 @@ def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
 
 def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, int] | None:
     """Returns the name and value of the limit that the command would exceed, if any."""
-    limits: list[tuple[str, int, int]] = []  # (name, limit, usage after the command)
+    limits: list[LimitUsage] = []  # with the usage after the command
     match command:
         case t.CreateTopic(is_shared=True):
             limits = _shared_limits(catalog, command)
         case t.CreateTopic():
-            limits = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
+            limits = [LimitUsage("topics", TOPICS_MAX, catalog.topic_count + 1)]
             limits += _partition_limits(catalog, command, command.partitions)
         case t.BeginGrowth() if (topic := catalog.topic_by_id(command.topic_id)) is not None:
-            limits = [("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
+            limits = [LimitUsage("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
             limits += _partition_limits(catalog, topic, command.partitions - topic.partitions)
         case t.AlterTopic():
             topic = catalog.topic_by_id(command.topic_id)
             if topic is not None and command.replication_factor:
                 more = (command.replication_factor - topic.replication_factor) * topic.partitions
-                limits = [("replicas", REPLICAS_MAX, catalog.replica_count + more)]
+                limits = [LimitUsage("replicas", REPLICAS_MAX, catalog.replica_count + more)]
             limits += _operation_limits(catalog)
         case t.CreateSubscription():
             topic = catalog.topic_by_id(command.topic_id)
             used = subscription_limits(catalog, topic.number if topic else 0, command.kind)
-            limits = [(name, limit, count + 1) for name, limit, count in used]
+            limits = [LimitUsage(name, limit, count + 1) for name, limit, count in used]
         case o.PutObject() if not catalog.is_paged(command.kind, command.topic_id):
-            old = catalog.objects.get((command.kind, command.name))
-            size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
-            limits = [
-                ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (0 if old else 1)),
-                ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
-            ]
+            limits = _object_limits(catalog, command)
         case o.DeclareQueue() if command.topic.is_shared:
             limits = _shared_limits(catalog, command.topic)
         case o.DeclareQueue():
@@ -411,17 +417,26 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         case c.RegisterMember():
             added_nodes = 0 if command.member.parent_id else 1  # A worker has a parent node.
             limits = [
-                ("nodes", MEMBERS_MAX, len(catalog.machines()) + added_nodes),
-                ("workers", ALL_WORKERS_MAX, len(catalog.members()) + 1),
+                LimitUsage("nodes", MEMBERS_MAX, len(catalog.machines()) + added_nodes),
+                LimitUsage("workers", ALL_WORKERS_MAX, len(catalog.members()) + 1),
             ]
         case c.StartOperation():
             limits = _operation_limits(catalog)
-    return next(((name, value) for name, value, wanted in limits if wanted > value), None)
+    return next(((name, limit) for name, limit, usage in limits if usage > limit), None)
 
 
-def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[tuple[str, int, int]]:
+def _object_limits(catalog: TopicCatalog, command: o.PutObject) -> list[LimitUsage]:
+    old = catalog.objects.get((command.kind, command.name))
+    size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
+    return [
+        LimitUsage("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (0 if old else 1)),
+        LimitUsage("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
+    ]
+
+
+def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[LimitUsage]:
     count = catalog.shared.counters.topics + 1
-    shared_topics = "shared_topics", shared_model.SHARED_TOPICS_MAX, count
+    shared_topics = LimitUsage("shared_topics", shared_model.SHARED_TOPICS_MAX, count)
     partitions, replicas, *namespace_quota = _partition_limits(catalog, command, 1)
     if catalog.shared_groups():  # The topic needs no new Raft group.
         return [shared_topics, *namespace_quota]
@@ -430,21 +445,24 @@ def _shared_limits(catalog: TopicCatalog, command: t.CreateTopic) -> list[tuple[
 
 def _partition_limits(
     catalog: TopicCatalog, topic: Topic | t.CreateTopic, added: int
-) -> list[tuple[str, int, int]]:
+) -> list[LimitUsage]:
+    """Returns the limits on partitions and on replicas, and then any quota of the namespace."""
+    added_replicas = added * topic.replication_factor
     limits = [
-        ("partitions", PARTITIONS_MAX, catalog.partition_count + added),
-        ("replicas", REPLICAS_MAX, catalog.replica_count + added * topic.replication_factor),
+        LimitUsage("partitions", PARTITIONS_MAX, catalog.partition_count + added),
+        LimitUsage("replicas", REPLICAS_MAX, catalog.replica_count + added_replicas),
     ]
     namespace = namespace_of(topic.name)
     quota = catalog.namespace_quota(namespace)
     if quota is not None and quota.partitions_max:
         wanted = catalog.partitions_in(namespace) + added
-        limits.append(("partitions_per_namespace", quota.partitions_max, wanted))
+        limits.append(LimitUsage("partitions_per_namespace", quota.partitions_max, wanted))
     return limits
 
 
-def _operation_limits(catalog: TopicCatalog) -> list[tuple[str, int, int]]:
+def _operation_limits(catalog: TopicCatalog) -> list[LimitUsage]:
+    running = len(catalog.running_operations())
     return [
-        ("running_operations", RUNNING_OPERATIONS_MAX, len(catalog.running_operations()) + 1),
-        ("operations", OPERATIONS_MAX, len(catalog.operations()) + 1),
+        LimitUsage("running_operations", RUNNING_OPERATIONS_MAX, running + 1),
+        LimitUsage("operations", OPERATIONS_MAX, len(catalog.operations()) + 1),
     ]

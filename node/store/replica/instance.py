@@ -68,11 +68,11 @@ _DECODED_SEGMENT_BYTES = 1 << 10
 _SERVED_QUEUE_BYTES = 30 << 10
 
 # The commands that a PartialMachine can apply.
-_NEED_FEW_TABLES = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
+_PARTIAL_COMMANDS = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
 
 UNSWEPT = b"x"
 
-Segment = tuple[bytes, bytes | None]
+Segment = tuple[bytes, bytes | None]  # a name and its data, or None for a deletion
 
 
 def head_name(number: int) -> bytes:
@@ -126,7 +126,7 @@ class InstanceStore(PartitionStore):
         self._measured_index = 0  # the applied index for which that is valid
         # The group's log index of each recent append, by its index in the instance. Deliveries use
         # it to read the batch from the log's cache.
-        self._recent: dict[int, int] = {}
+        self._recent_appends: dict[int, int] = {}
         self.applied_bytes = 0  # the size of the commands applied since it was loaded
         # While the instance is led here, these include the commands in flight.
         self.proposed_index = 0
@@ -163,25 +163,28 @@ class InstanceStore(PartitionStore):
         command: Command,
         batch: WriteBatch,
     ) -> object:
-        """Applies a command of the group's entry. `data` is what to store for its batch."""
+        """Applies a command of the group's entry as the instance's next entry, and returns the
+        reply. `data` is what to store for its batch: the command, or a reference to the log."""
         machine = self.machine
         own_entry = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
+        # `command_data` can read only an append that has the group's entry to itself.
         if type(command) is Append and entry.data[0] == FOR_INSTANCE:
-            self._recent[own_entry.index] = entry.index
-            if len(self._recent) > _RECENT_APPENDS_MAX:
-                del self._recent[next(iter(self._recent))]
-        if machine.is_partial and type(command) not in _NEED_FEW_TABLES:
+            self._recent_appends[own_entry.index] = entry.index
+            if len(self._recent_appends) > _RECENT_APPENDS_MAX:
+                oldest = next(iter(self._recent_appends))
+                del self._recent_appends[oldest]
+        if machine.is_partial and type(command) not in _PARTIAL_COMMANDS:
             self.complete()
-        first_offset = machine.first_offset
-        stored_bytes = machine.stored_bytes_ever
-        self.index.command = data
+        first_offset_before = machine.first_offset
+        bytes_before = machine.stored_bytes_ever
+        self.index.command = data  # The index stores it with the row that `apply` may write.
         reply = self.apply((own_entry,), batch)[0]
         self.index.command = b""
-        if machine.is_partial and machine.stored_bytes_ever > stored_bytes:
+        if machine.is_partial and machine.stored_bytes_ever > bytes_before:
             self._estimated_bytes += BATCH_OVERHEAD_BYTES
             if type(data) is not Reference:
-                self._estimated_bytes += machine.stored_bytes_ever - stored_bytes
-            if machine.first_offset > first_offset:
+                self._estimated_bytes += machine.stored_bytes_ever - bytes_before
+            if machine.first_offset > first_offset_before:
                 self.complete()  # The estimate cannot follow a trim.
         return reply
 
@@ -193,7 +196,7 @@ class InstanceStore(PartitionStore):
     def command_data(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
-        index = self._recent.get(row.entry_index)
+        index = self._recent_appends.get(row.entry_index)
         if index and (entry := self._log.cached(index)) is not None:
             return memoryview(entry.data)[ADDRESS.size :]
         return self.stored_command(row, snapshot)
@@ -227,7 +230,7 @@ class InstanceStore(PartitionStore):
             kinds.reverse()  # The reference itself is damaged, so it goes first.
         for kind in kinds:
             name = prefix + kind + row.base_offset.to_bytes(8)
-            yield name, name + b"\0"
+            yield name, name + b"\0"  # the range of exactly this page
 
     def disk_bytes(self) -> int:
         """Estimates the space that the instance's pages take once it is saved."""
@@ -240,16 +243,19 @@ class InstanceStore(PartitionStore):
         return self._measured_bytes + state_bytes(self.saved)
 
     def _record_bytes(self) -> int:
+        """Estimates the space of the batches, except for the data that stays in the group's log."""
         machine = self.machine
         records = machine.count_records(0, machine.next_offset)
         if not records or (first := self.locate_batch(machine.first_offset)) is None:
             return 0
+        # This is an upper bound: each batch has at least one record, and takes one entry.
         batches = min(records, machine.applied_index - first.entry_index + 1)
         size = machine.stored_bytes_ever - first.start_bytes
         copied_bytes = int(size * self.index.copied_share(first.base_offset))
         return max(0, copied_bytes + batches * BATCH_OVERHEAD_BYTES)
 
     def set_leader_term(self, term: int) -> None:
+        """Starts leading in `term`, or stops if it is 0."""
         if self.leader_term and not term:
             self._attention.forget(self.group_id)
         self.proposed_index = self.machine.applied_index  # A leader has applied earlier terms.
@@ -280,7 +286,11 @@ def state_bytes(saved: Mapping[bytes, bytes | None]) -> int:
 def save_segments(
     number: int, frozen: FrozenState, saved: dict[bytes, bytes | None], head: InstanceHead
 ) -> Iterator[Segment]:
-    """Updates `saved` and then `head`, and yields the pages of the large segments."""
+    """Updates `saved` and then `head`, and yields the pages of the large segments.
+
+    None has two meanings: as a changed segment's data it deletes the segment, and in `saved` it
+    marks a segment with its own page. Such a segment never returns to the head.
+    """
     for name, data in frozen.changed_segments():
         has_page = name in saved and saved[name] is None
         if data is None:

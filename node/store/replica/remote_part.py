@@ -2,7 +2,8 @@
 
 A *segment* is one remote object, and consists of *blocks* of consecutive batches. Its *descriptor*
 is stored locally. The *boundary* is the offset at which the remote records end, and a *hole* is a
-range of deleted batches.
+range of deleted batches. A block has two *pieces*, which are cached separately: the index *rows* of
+its batches, and the *commands* that appended them, which contain the records.
 
 Rows and commands come from the node's cache, and a miss raises NotCached. Sizes, ages and retention
 must work while the store is down, so they never miss: where the rows of a block are not cached, its
@@ -69,8 +70,10 @@ class RemotePart:
         self._is_replaced = False
         self._read_ends: deque[int] = deque(maxlen=_READERS_MAX)  # of recently read blocks
         # The block whose commands were read last: its first offset, its end, and the commands.
-        self._reading: tuple[int, int, PieceRef] | None = None
-        self._refined = 0, 0  # the end of the block whose rows retention last asked for, and when
+        self._last_read_block: tuple[int, int, PieceRef] | None = None
+        # The end offset of the block whose rows `refine` requested last, and the time of that.
+        self._refined_block_end = 0
+        self._refined_at_ms = 0
 
     # --- descriptors -----------------------------------------------------------------------------
 
@@ -81,11 +84,12 @@ class RemotePart:
 
     def removed(self, holes: Iterable[Hole]) -> None:
         """Drops the descriptors below the first offset and within these holes."""
-        self._reading = None
+        self._last_read_block = None
         self.note_removed(holes)
         self.drop_obsolete()
 
     def note_removed(self, holes: Iterable[Hole]) -> None:
+        """Marks the descriptors that `removed` would drop as obsolete."""
         machine = self._machine
         self.list.note_removed(0, machine.first_offset)
         for hole in holes:
@@ -94,6 +98,7 @@ class RemotePart:
                     self.list.note_removed(merged.first_offset, merged.next_offset)
 
     def drop_obsolete(self) -> None:
+        """Drops the obsolete descriptors, unless a snapshot may still read them."""
         if not self.held:
             self.list.drop_obsolete()
 
@@ -115,7 +120,8 @@ class RemotePart:
     def close(self) -> None:
         """Ends the iterators and holds, because a catch-up has replaced the descriptors."""
         self._is_replaced = True
-        self.held.update(dict.fromkeys(self.held))
+        for snapshot in self.held:
+            self.held[snapshot] = None
 
     def end_offset(self, reader: EngineReader | None = None) -> int:
         return self._machine.remote.end_offset if reader is None else self._extent(reader).end
@@ -137,13 +143,14 @@ class RemotePart:
         if offset >= extent.end:
             return None
         segment = self.list.find(offset, extent.end)
-        end = extent.end if segment is None else segment.base_offset
-        if end <= offset:
+        gap_end = extent.end if segment is None else segment.base_offset
+        if gap_end <= offset:
             return segment
-        if (live := self._machine.live_offset(offset)) >= end:
+        # No descriptor covers the offsets up to `gap_end`, which is damage if they have records.
+        if (live := self._machine.live_offset(offset)) >= gap_end:
             return self._segment(live, extent)  # A salvage has removed the lost records.
-        text = f"the descriptor of the remote offsets {offset} to {end - 1} is missing"
-        raise DamagedDescriptor(text, page_name(offset + 1), page_name(end + 1))
+        text = f"the descriptor of the remote offsets {offset} to {gap_end - 1} is missing"
+        raise DamagedDescriptor(text, page_name(offset + 1), page_name(gap_end + 1))
 
     def _blocks(
         self, offset: int, reader: EngineReader | None = None
@@ -169,6 +176,7 @@ class RemotePart:
             yield from self._rows_in(self._cache.get(ref), first, self._extent(reader))
 
     def _rows_in(self, piece: Piece, offset: int, extent: _Extent) -> Iterator[RecordRow]:
+        """Decodes a block's rows from the one that holds `offset` on, and skips those in holes."""
         offsets = piece.offsets
         corrections = self._machine.time_corrections
         position = piece.place(offset)
@@ -190,15 +198,15 @@ class RemotePart:
 
     def command(self, row: RecordRow, reader: EngineReader | None) -> bytes | None:
         """Returns the command that appended a row, unless the batch has been removed."""
-        if self._reading is not None:
-            first, end, commands = self._reading
+        if self._last_read_block is not None:
+            first, end, commands = self._last_read_block
             if first <= row.base_offset < end:
                 return _item(self._cache.get(commands), row)
         if (ref := self._block_of(row, reader)) is None:
             return None
         block = ref.segment.blocks[ref.block]
         commands = ref._replace(is_rows=False)
-        self._reading = block.base_offset, block.next_offset, commands
+        self._last_read_block = block.base_offset, block.next_offset, commands
         self._read_ahead(commands, reader)
         return _item(self._cache.get(commands), row)
 
@@ -211,24 +219,30 @@ class RemotePart:
         """Fetches the next blocks if the one before has been read recently. It waits until half of
         them are missing, so that one request takes several."""
         blocks = ref.segment.blocks
-        ends = self._read_ends
+        recent_ends = self._read_ends
         start = blocks[ref.block - 1].next_offset if ref.block else ref.segment.base_offset
-        is_sequential = start in ends
+        is_sequential = start in recent_ends
         end = blocks[ref.block].next_offset
-        if end not in ends:
-            ends.append(end)
+        if end not in recent_ends:
+            recent_ends.append(end)
         if not is_sequential:
             return
-        ahead = [ref]
+        self._prefetch_from(ref, end, reader)
+
+    def _prefetch_from(self, ref: PieceRef, end: int, reader: EngineReader | None) -> None:
+        """Prefetches the block of `ref`, which ends at the offset `end`, and those after it."""
+        command_refs = [ref]
         size = 0
         with suppress(CorruptRow):  # The read that needs the descriptor has it repaired.
             for _, rows, block in islice(self._blocks(end, reader), _AHEAD_BLOCKS_MAX):
                 size += block.commands_bytes
                 if size > self._cache.ahead_bytes:
                     break
-                ahead.append(rows._replace(is_rows=False))
-        if not all(map(self._cache.has, ahead[: len(ahead) // 2 + 2])):
-            self._cache.prefetch(chain((one._replace(is_rows=True) for one in ahead), ahead))
+                command_refs.append(rows._replace(is_rows=False))
+        nearer_half = command_refs[: len(command_refs) // 2 + 2]
+        if not all(map(self._cache.has, nearer_half)):
+            row_refs = (commands._replace(is_rows=True) for commands in command_refs)
+            self._cache.prefetch(chain(row_refs, command_refs))
 
     def offset_appended_at(self, time_ms: int) -> int | None:
         """Returns the first remote offset that was appended at or after the time, if any."""
@@ -319,6 +333,7 @@ class RemotePart:
             first = hole.next_offset
         start_bytes = _bytes_before(block, first)
         size = _bytes_before(block, end) - start_bytes
+        # Make up the row of a single batch that spans this part.
         row = RecordRow(first, block.first_index, end - first, self._last_time_ms(block), 0, 0, b"")
         return batch_place(machine, row, (start_bytes, size))._replace(is_block=True)
 
@@ -333,6 +348,7 @@ class RemotePart:
         return None
 
     def due_times(self, offset: int) -> Iterator[BatchDue]:
+        """Yields when each batch may be delivered. An uncached block gets its latest such time."""
         for first, ref, block in self._blocks(offset):
             if not (block.delay_ms or block.deliver_at_ms):
                 yield BatchDue(first, block.next_offset, 0)
@@ -346,12 +362,13 @@ class RemotePart:
         """Fetches the rows of the first block that retention keeps, if a limit lies within it. The
         next trim then ends at the same batch as without tiering."""
         for first, ref, block in islice(self._blocks(offset), 1):
-            is_aged = cutoff_ms is not None and self._first_time_ms(block) < cutoff_ms
-            is_large = self._block_place(first, block).start_bytes < start_bytes
-            end, asked_at_ms = self._refined
-            may_ask = end != block.next_offset or now_ms >= asked_at_ms + _REFINE_INTERVAL_MS
-            if (is_aged or is_large) and may_ask and not self._cache.has(ref):
-                self._refined = block.next_offset, now_ms
+            exceeds_age = cutoff_ms is not None and self._first_time_ms(block) < cutoff_ms
+            exceeds_size = self._block_place(first, block).start_bytes < start_bytes
+            is_other_block = self._refined_block_end != block.next_offset
+            may_request = is_other_block or now_ms >= self._refined_at_ms + _REFINE_INTERVAL_MS
+            if (exceeds_age or exceeds_size) and may_request and not self._cache.has(ref):
+                self._refined_block_end = block.next_offset
+                self._refined_at_ms = now_ms
                 self._cache.request(ref)
 
     def _first_time_ms(self, block: RemoteBlock) -> int:
@@ -367,6 +384,7 @@ class RemotePart:
 
 
 def _item(piece: Piece, row: RecordRow) -> bytes | None:
+    """Returns what a piece stores for the row's batch, if it has that batch."""
     place = piece.place(row.base_offset)
     return piece.item(place) if piece.offsets[place] == row.base_offset else None
 

@@ -50,6 +50,7 @@ from node.v1.shared_pb2 import InstanceHead
 
 FIRST_VERSION = features.SHARED_GROUPS  # of the machine of a new instance
 Batch = tuple[int, int]  # (append time, size), which tell a batch from nearly all others
+_UNBOUNDED = 2**64  # above every index and offset
 
 
 class Logged(NamedTuple):
@@ -103,7 +104,7 @@ class StoredInstance:
             command for command in logged if command.group_index > self.head.group_index
         ]
         # The unsaved commands by their index in the instance. `mend` corrects this for gaps.
-        self._numbered = dict(enumerate(self.unsaved, self.head.applied_index + 1))
+        self._unsaved_by_index = dict(enumerate(self.unsaved, self.head.applied_index + 1))
         self._recoveries = self.head.recoveries
 
     def _read_head(self, head: InstanceHead) -> None:
@@ -121,8 +122,9 @@ class StoredInstance:
 
     @property
     def has_records(self) -> bool:
-        name = head_name(self.number)
-        batch_page = self._pages.first_name(name + b"e", name + b"s")  # a command, reference or row
+        prefix = head_name(self.number)
+        # The kinds from "e" to before "s" are the commands, the references and the index rows.
+        batch_page = self._pages.first_name(prefix + b"e", prefix + b"s")
         return bool(batch_page or self._logged_batches)
 
     def is_whole(self) -> bool:
@@ -134,7 +136,7 @@ class StoredInstance:
         machine = restored(self, FIRST_VERSION)
         saved_offset = machine.next_offset
         recoveries = self.head.recoveries
-        for index, logged in self._numbered.items():
+        for index, logged in self._unsaved_by_index.items():
             for _ in range(logged.recoveries - recoveries):
                 machine.lost_majority()
             recoveries = max(recoveries, logged.recoveries)
@@ -155,7 +157,7 @@ class StoredInstance:
 
     @property
     def first_index(self) -> int:
-        return min(self._numbered, default=2**64)
+        return min(self._unsaved_by_index, default=_UNBOUNDED)
 
     def new_index(self) -> InstanceIndex:
         return self.index
@@ -173,7 +175,7 @@ class StoredInstance:
         """Returns a row's append. If only the group's log still has it, it is stored again."""
         if (data := self.index.command_of(row)) is None:
             candidates = self._logged_batches.get(_batch_of(row), [])
-            logged = self._numbered.get(row.entry_index)
+            logged = self._unsaved_by_index.get(row.entry_index)
             if logged not in candidates:
                 logged = candidates[0] if len(candidates) == 1 else None
             if logged is None:
@@ -185,16 +187,22 @@ class StoredInstance:
     def entries(self, first: int = 1) -> Iterator[Entry]:
         """Yields the reconstructed log, merged from the stored appends and the unsaved commands."""
         rows = InstanceIndex(self.engine, self._prefix, self._log.read_entry).rows(0)
-        copies = filter(None, (self.entry_of(row) for row in rows if row.entry_index >= first))
-        commands = (
+        stored_appends = filter(
+            None, (self.entry_of(row) for row in rows if row.entry_index >= first)
+        )
+        unsaved_commands = (
             _entry(index, logged.recoveries, self._data(logged))
-            for index, logged in self._numbered.items()
+            for index, logged in self._unsaved_by_index.items()
             if index >= first
         )
         term = self.head.recoveries
         by_index = attrgetter("index")
-        for index, same in groupby(merge(copies, commands, key=by_index), by_index):
-            versions = list(same)  # If both sources have the index, the stored append comes first.
+        for index, same_index in groupby(
+            merge(stored_appends, unsaved_commands, key=by_index), by_index
+        ):
+            versions = list(
+                same_index
+            )  # If both sources have the index, the stored append comes first.
             term = max(term, versions[-1].term)
             data = versions[0].data
             self._recoveries = term
@@ -202,6 +210,7 @@ class StoredInstance:
             yield _entry(index, term, data)
 
     def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
+        """Replaces the head and the segments by `state`, which includes the group's whole log."""
         head = InstanceHead(recoveries=self._recoveries, group_index=self._log.last_index)
         saved: dict[bytes, bytes | None] = {}
         self._pages.delete_starting_with(segment_name(self.number, b""))
@@ -212,7 +221,7 @@ class StoredInstance:
             copied_bytes = 0 if self.index.reference_of(row) else row_bytes(row)
             head.saved_bytes += copied_bytes + BATCH_OVERHEAD_BYTES
         self._pages.put(head_name(self.number), head.SerializeToString())
-        self._pages.put(unswept_name(self.number), bytes(8))
+        self._pages.put(unswept_name(self.number), bytes(8))  # The sweeper starts at serial 0.
         self.head = head
 
     # --- the commands in the group's log ---------------------------------------------------------
@@ -224,6 +233,7 @@ class StoredInstance:
 
     @cached_property
     def _logged_batches(self) -> dict[Batch, list[Logged]]:
+        """The instance's appends in the group's log, by append time and size."""
         batches: dict[Batch, list[Logged]] = {}
         for logged in self._logged:
             command = codec.decode(self._data(logged))
@@ -238,11 +248,15 @@ class StoredInstance:
         """
         if not self.unsaved:
             return False
-        first = self.unsaved[0].group_index
-        saved = self._log.checkpoint_index
-        if self._log.lacks_heads and self.checkpoint is None and self.index.last() is None:
-            saved = first  # No row shows whether the instance is new.
-        return self._log.has_gap(saved if first > saved else self.head.group_index, first)
+        first_unsaved = self.unsaved[0].group_index
+        checkpoint_index = self._log.checkpoint_index
+        # Without a head or a row, nothing shows whether the instance is new.
+        may_have_lost_head = (
+            self._log.lacks_heads and self.checkpoint is None and self.index.last() is None
+        )
+        is_head_current = first_unsaved > checkpoint_index and not may_have_lost_head
+        saved_index = checkpoint_index if is_head_current else self.head.group_index
+        return self._log.has_gap(saved_index, first_unsaved)
 
     def _runs(self) -> list[list[Logged]]:
         """Divides the unsaved commands at the gaps of the log."""
@@ -254,7 +268,7 @@ class StoredInstance:
         """Gives each unsaved command its index in the instance. A surviving index row fixes the
         start of a run. Without one, a run after a gap skips an index, so that the replay notices
         the gap."""
-        self._numbered = {}
+        self._unsaved_by_index = {}
         last = self.head.applied_index
         for run_number, run in enumerate(self._runs()):
             starts, preceding = self._possible_starts(run, last)
@@ -265,10 +279,11 @@ class StoredInstance:
             else:
                 start = last + 1
             start = max(start, self.head.applied_index + 1)
-            self._numbered = {
-                index: logged for index, logged in self._numbered.items() if index < start
+            # This run displaces any commands of earlier runs that it overlaps.
+            self._unsaved_by_index = {
+                index: logged for index, logged in self._unsaved_by_index.items() if index < start
             }
-            self._numbered.update(enumerate(run, start))
+            self._unsaved_by_index.update(enumerate(run, start))
             last = start + len(run) - 1
 
     def _possible_starts(self, run: list[Logged], last: int) -> tuple[list[int], int]:
@@ -346,7 +361,7 @@ class StoredInstance:
         if previous is not None and (entry := self.entry_of(previous)) is not None:
             row_of(scratch, entry.data, previous.base_offset)  # Redis ids continue from its own.
         scratch.stored_bytes_ever = start_bytes
-        ends = [*offsets[1:], following.base_offset if following else 2**64]
+        ends = [*offsets[1:], following.base_offset if following else _UNBOUNDED]
         for offset, end in zip(offsets, ends, strict=True):
             if offset >= saved.next_offset:
                 index = max(index, saved.applied_index)

@@ -4,6 +4,10 @@ A replica whose log is complete up to some entry is left as it is. Any other is 
 checkpoint. Records keep their offsets, which the index rows still show after a gap in the log, and
 the offsets of lost records are removed as if by compaction. Remote records survive with their
 descriptors.
+
+The *machine* is the partition's state machine, and an index *row* maps the offsets of one batch to
+the log entry that appended it. A *gap* is a run of lost entries. Offsets are *guessed* where rows
+are lost too, and the surviving batches do not exactly fill the space between two rows.
 """
 
 from __future__ import annotations
@@ -149,8 +153,8 @@ def salvage_partition(
     replay.reach_remote_end()
     if loss.repeats_deliveries:
         _repeat_removals(stored, machine, loss.guessed_offsets)
-    for row in queues:
-        machine.queues.open(id_in(machine, row), machine.live_offset(0), None, index=0)
+    for queue in queues:
+        machine.queues.open(id_in(machine, queue), machine.live_offset(0), None, index=0)
     start_missing_accounts(machine)
     _remove_lost_records(stored, machine, index, loss)
     if machine.mirror.role == Role.COPY and (loss.repeats_deliveries or loss.lost_offsets):
@@ -195,13 +199,13 @@ def restored(stored: StoredPartition, machine_version: int) -> PartitionMachine:
 
 def _unindexed(machine: PartitionMachine, index: RecordIndex) -> Iterator[Range]:
     """Yields the ranges that contain local records and have no index row."""
-    at = machine.local_offset
+    indexed_end = machine.local_offset
     for row in _rows(machine, index):
-        if machine.live_offset(at) < row.base_offset:
-            yield at, row.base_offset
-        at = row.next_offset
-    if machine.live_offset(at) < machine.next_offset:
-        yield at, machine.next_offset
+        if machine.live_offset(indexed_end) < row.base_offset:
+            yield indexed_end, row.base_offset
+        indexed_end = row.next_offset
+    if machine.live_offset(indexed_end) < machine.next_offset:
+        yield indexed_end, machine.next_offset
 
 
 def _unreadable(
@@ -229,18 +233,25 @@ def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
 def _repeat_removals(
     stored: StoredPartition, machine: PartitionMachine, spared: list[Range]
 ) -> None:
-    """Removes again what the remains of a checkpoint list as aborted, compacted or deleted."""
+    """Removes again what the remains of a checkpoint list as aborted, compacted or deleted, except
+    for the offsets in `spared`."""
     for name, data in stored.surviving_segments(b"compacted/"):
         removed = CompactedOffsets()
         removed.restore(name, data)
         for first, end in removed.changed_ranges(0, 0):
             for base in range(first, min(end, machine.stable_offset), CHUNK_OFFSETS):
                 bits = removed.bits(base, min(CHUNK_OFFSETS, machine.stable_offset - base))
-                for low, high in spared:
-                    low = max(low, base)
-                    if low < min(high, base + CHUNK_OFFSETS):
-                        bits &= ~run_bits(low - base, high - low)
+                bits = _without_ranges(bits, base, spared)
                 remove_ranges(machine, list(ranges_of(base, bits)), Cause.COMPACTION)
+
+
+def _without_ranges(bits: int, base: int, ranges: list[Range]) -> int:
+    """Clears ranges of offsets in the bitmap of the chunk that begins at the offset `base`."""
+    for low, high in ranges:
+        low = max(low, base)
+        if low < min(high, base + CHUNK_OFFSETS):
+            bits &= ~run_bits(low - base, high - low)
+    return bits
 
 
 def _remove_lost_records(
@@ -330,13 +341,8 @@ class _Replay:
                 _, effects = machine.apply(entry.index, entry.term, command)
                 self._put_rows(effects)
             else:
-                # The ends of old transactions were deleted, as were the batches of aborted ones.
-                if entry.index < self._stored.first_index:
-                    if command.transaction and not command.commits:
-                        self._loss.has_guessed_outcomes = True
-                    command = replace(command, transaction=None, commits=False, producer=None)
-                self._append(entry, command, row, next_offset if row is None else row.base_offset)
-                repeat_expiry_rules(machine, command)
+                end = next_offset if row is None else row.base_offset
+                self._replay_append_after_gap(entry, command, row, end)
             if row is not None and row.entry_index == entry.index:
                 self._restored_rows = 0
                 self._rejected_batches = 0
@@ -347,6 +353,17 @@ class _Replay:
         if next_offset:
             self._align(next_offset)
             self._skip_lost(until, next_offset)
+
+    def _replay_append_after_gap(
+        self, entry: Entry, append: c.Append, row: RecordRow | None, end: int
+    ) -> None:
+        # The ends of old transactions were deleted, as were the batches of aborted ones.
+        if entry.index < self._stored.first_index:
+            if append.transaction and not append.commits:
+                self._loss.has_guessed_outcomes = True
+            append = replace(append, transaction=None, commits=False, producer=None)
+        self._append(entry, append, row, end)
+        repeat_expiry_rules(self.machine, append)
 
     def reach_remote_end(self) -> None:
         """Makes the offsets and sizes include the remote records, whose entries are deleted."""
@@ -399,8 +416,9 @@ class _Replay:
         """Applies a command other than an append, unless lost entries could change its meaning."""
         if self._has_gap and isinstance(command, c.StageInputs):
             command = replace(command, acks=())
-        is_omitted = self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)
-        is_omitted |= not self._knows_offset and isinstance(command, _NEED_OFFSETS)
+        lacks_entries = self._has_gap and isinstance(command, _NEED_EVERY_ENTRY)
+        lacks_offsets = not self._knows_offset and isinstance(command, _NEED_OFFSETS)
+        is_omitted = lacks_entries or lacks_offsets
         if isinstance(command, c.ChangeEntries) and concerns_only_expiry(command.data):
             is_omitted = False
         if command is None or is_omitted:
@@ -416,6 +434,7 @@ class _Replay:
         `end`. `row` is its own index row if that has survived, and otherwise the next one."""
         machine = self.machine
         append = replace(append, grants=())
+        is_end_known = row is not None or end != 0
         if row is not None and row.entry_index == entry.index:
             self._align(row.base_offset)
             if append.record_count != row.record_count:  # Some of its records were repeats.
@@ -424,7 +443,7 @@ class _Replay:
             self._skip_offsets(row.next_offset)
         elif append.dedup_id and machine.dedup.find(append.dedup_id, machine.settings, 0):
             machine.skip(entry.index)
-        elif (row is not None or end) and machine.next_offset + append.record_count > end:
+        elif is_end_known and machine.next_offset + append.record_count > end:
             self._rejected_batches += 1
             machine.skip(entry.index)
         else:
@@ -436,7 +455,8 @@ class _Replay:
             self._put_rows(self._force(entry, append))
 
     def _force(self, entry: Entry, append: c.Append) -> tuple[c.Effect, ...]:
-        """Stores the batch even if its producer's state is outdated."""
+        """Stores the batch even if its producer's state is outdated, by applying the same entry
+        with fewer and fewer checks until the machine accepts it."""
         machine = self.machine
         for attempt in (append, _unchecked(append, entry.index), _standalone(append)):
             machine.applied_index = entry.index - 1

@@ -3,6 +3,9 @@
 The catalog comes first, and says which node this is. Stored groups that it lacks are *adopted*:
 they get new topics. Each replica is then checked, and rebuilt unless it is *whole*, which means
 that an ordinary start could read all its records.
+
+A shared group holds the partitions of many topics, its *instances*, and its *slot* is its position
+among the shared groups. A *finding* is a line of the report to the operator.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import secrets
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import islice
+from typing import NamedTuple
 
 from cluster.api import MEMBERSHIP_KEY, Membership
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, Member
@@ -44,6 +48,15 @@ _CATALOG_LOST = "the catalog of topics, subscriptions, users and rights is lost"
 _RANGES_SHOWN_MAX = 5
 _SHARED_FINDINGS_MAX = 10_000
 _SHARED_ENDS_MAX = 100  # of the shared topics that were written last
+_TOPICS_PER_SCAN = 256
+
+
+class _PartitionEnd(NamedTuple):
+    """Describes the last surviving batch of a partition. Ends sort by time."""
+
+    time_ms: int
+    next_offset: int
+    partition_name: str
 
 
 class Replicas:
@@ -60,9 +73,9 @@ class Replicas:
         self._known = known
         self._rebuilt: dict[int, int] = {}  # lost entries by replica id
         self.findings: list[str] = []
-        self._ends: list[tuple[int, int, str]] = []  # the time, the next offset, the partition
-        self._shared_ends: list[tuple[int, int, str]] = []  # likewise for shared topics, as a heap
-        self._shared_findings = 0
+        self._ends: list[_PartitionEnd] = []  # of the dedicated partitions
+        self._shared_ends: list[_PartitionEnd] = []  # a heap, with the oldest first
+        self._shared_findings = 0  # counts even those that `findings` omits
         self._known_topics_end = 0  # The catalog is right about the topics below this number.
 
     def repair(self) -> FolderIdentity:
@@ -94,19 +107,19 @@ class Replicas:
     def _repair_groups(self, salvaged: SalvagedCatalog, me: Member) -> None:
         """Repairs the partitions and shared groups that the catalog places on this node."""
         catalog = salvaged.catalog
-        pool = catalog.shared_groups()
+        shared_groups = catalog.shared_groups()
         incomplete = dict[int, StoredSharedGroup]()  # They may have lost whole topics.
         for group, replica in list(catalog.replicas_on(me.node_id, me.incarnation)):
             if group.group_id == CONTROLLER_GROUP_ID or not self._claim(group, replica.replica_id):
                 continue
-            if pool is None or group.owner != pool.number:
+            if shared_groups is None or group.owner != shared_groups.number:
                 self._repair_partition(catalog, group, replica.replica_id)
                 continue
             shared = self._repair_shared(salvaged, group, replica.replica_id)
             if shared.lacks_heads:
                 incomplete[group.partition] = shared
-        if pool is not None and (incomplete or salvaged.is_rebuilt):
-            self._find_missing_instances(salvaged, incomplete, pool.partitions)
+        if shared_groups is not None and (incomplete or salvaged.is_rebuilt):
+            self._find_missing_instances(salvaged, incomplete, shared_groups.partitions)
 
     def _identify(self, salvaged: SalvagedCatalog) -> Member:
         """Returns the member that this node is, and starts an empty catalog if it is not listed. It
@@ -134,7 +147,7 @@ class Replicas:
         )
 
     def _group_ids(self, first: int) -> Iterator[int]:
-        """Yields the ids of the stored groups from `first` on."""
+        """Yields the ids of the stored groups from `first` on. Each key begins with such an id."""
         while row := next(self._engine.scan(first.to_bytes(8), b"\xff" * 8), None):
             key, _ = row
             group_id = int.from_bytes(key[:8])
@@ -148,24 +161,28 @@ class Replicas:
             self.findings.append(f"{name}: {finding}" if name else finding)
 
     def _adopt_groups(self, salvaged: SalvagedCatalog, me: Member) -> None:
+        """Adds the stored groups that the catalog lacks to it, or deletes them. An adopted group
+        loses its stored replica identity, so that `_claim` gives it the new one."""
         catalog = salvaged.catalog
         engine = self._engine
-        stored = list(self._group_ids(catalog.counters.next_group_id))
-        unknown = [group_id for group_id in stored if catalog.group(group_id) is None]
-        if not unknown:
+        stored_ids = list(self._group_ids(catalog.counters.next_group_id))
+        unknown_ids = [group_id for group_id in stored_ids if catalog.group(group_id) is None]
+        if not unknown_ids:
             return
-        shared = [group_id for group_id in unknown if is_shared_group(engine, group_id)]
-        pool = catalog.shared_groups()
-        listed = pool.group_ids if pool else ()
+        unknown_shared_ids = [
+            group_id for group_id in unknown_ids if is_shared_group(engine, group_id)
+        ]
+        shared_groups = catalog.shared_groups()
+        known_shared_ids = shared_groups.group_ids if shared_groups else ()
         # The new topics must not get the number of any stored shared topic.
-        for group_id in (*listed, *shared):
+        for group_id in (*known_shared_ids, *unknown_shared_ids):
             group = StoredSharedGroup(engine, group_id, catalog.counters.machine_version)
             salvaged.skip_topic_numbers(max(group.numbers(), default=0))
-        for group_id in unknown:
+        for group_id in unknown_ids:
             batch = engine.new_batch()
             if group_id >= FIRST_INSTANCE_ID:
                 self._adopt_moved(salvaged, group_id, me)
-            elif group_id not in shared:
+            elif group_id not in unknown_shared_ids:
                 self._adopt(salvaged, group_id, me)
             elif salvaged.adopt_shared_group(group_id, me.node_id):
                 batch.delete(keys.group_key(group_id, keys.IDENTITY))
@@ -200,6 +217,7 @@ class Replicas:
         self._adopt(salvaged, new_id, me)
 
     def _is_deleted(self, salvaged: SalvagedCatalog, number: int) -> bool:
+        """Returns whether a topic is absent because it was deleted, and not through damage."""
         is_known = number < self._known_topics_end or salvaged.was_deleted(number)
         return is_known and salvaged.catalog.topic(number) is None
 
@@ -226,27 +244,34 @@ class Replicas:
             self._spare.restore_referenced(shared.stored, shared.referenced_terms())
             self._spare.restore_pages(engine, group.group_id)
             shared = StoredSharedGroup(engine, group.group_id, group.machine_version)
-        is_damaged |= self._list_instances(salvaged, shared, group.partition)
-        if is_damaged:
-            lost = shared.lost_entries
-            if lost or not shared.stored.recorded_last_index:
-                what = f"{lost:,} entries of its log are" if lost else "the end of its log may be"
-                self.findings.append(
-                    f"shared group {group.partition}: {what} lost, so any of its topics may lack"
-                    " its latest changes"
-                )
-            for instance, loss, lacks_state in shared.rebuild(
-                replica_id,
-                deleted=lambda number: self._is_deleted(salvaged, number),
-                queues=catalog.queues_of,
-            ):
-                lost += len(loss.lost_offsets) + (1 if lacks_state else 0)
-                if (topic := catalog.topic(instance.number)) is not None:
-                    for finding in _describe_instance(loss, lacks_state=lacks_state):
-                        self._report(topic.name, finding)
-            self._rebuilt[replica_id] = lost
+        has_cancelled_move = self._list_instances(salvaged, shared, group.partition)
+        if is_damaged or has_cancelled_move:
+            self._rebuild_shared(salvaged, shared, group.partition, replica_id)
         self._note_latest_ends(catalog, shared)
         return shared
+
+    def _rebuild_shared(
+        self, salvaged: SalvagedCatalog, shared: StoredSharedGroup, slot: int, replica_id: int
+    ) -> None:
+        """Rebuilds a shared group, and reports the losses of its log and of each instance."""
+        catalog = salvaged.catalog
+        lost = shared.lost_entries
+        if lost or not shared.stored.recorded_last_index:
+            what = f"{lost:,} entries of its log are" if lost else "the end of its log may be"
+            self.findings.append(
+                f"shared group {slot}: {what} lost, so any of its topics may lack"
+                " its latest changes"
+            )
+        for instance, loss, lacks_state in shared.rebuild(
+            replica_id,
+            deleted=lambda number: self._is_deleted(salvaged, number),
+            queues=catalog.queues_of,
+        ):
+            lost += len(loss.lost_offsets) + (1 if lacks_state else 0)
+            if (topic := catalog.topic(instance.number)) is not None:
+                for finding in _describe_instance(loss, lacks_state=lacks_state):
+                    self._report(topic.name, finding)
+        self._rebuilt[replica_id] = lost
 
     def _note_latest_ends(self, catalog: TopicCatalog, shared: StoredSharedGroup) -> None:
         ends = self._shared_ends
@@ -254,13 +279,11 @@ class Replicas:
             if (row := shared.last_row(number)) is None:
                 continue
             is_full = len(ends) >= _SHARED_ENDS_MAX
-            if is_full:
-                oldest_ms, _, _ = ends[0]
-                if row.append_time_ms <= oldest_ms:
-                    continue
+            if is_full and row.append_time_ms <= ends[0].time_ms:
+                continue
             if (topic := catalog.topic(number)) is not None:
                 add = heapq.heappushpop if is_full else heapq.heappush
-                add(ends, (row.append_time_ms, row.next_offset, topic.name))
+                add(ends, _PartitionEnd(row.append_time_ms, row.next_offset, topic.name))
 
     def _list_instances(
         self, salvaged: SalvagedCatalog, shared: StoredSharedGroup, slot: int
@@ -268,7 +291,7 @@ class Replicas:
         """Makes the catalog list each of the group's partitions that has records. Returns whether
         it has cancelled a topic's move to a group of its own, because the catalog has lost that
         move."""
-        sealed_count = len(shared.sealed)
+        sealed_count = len(shared.sealed)  # An instance is sealed while it moves.
         for number in shared.numbers():
             if (topic := salvaged.catalog.topic(number)) is None:
                 if self._is_deleted(salvaged, number) or not shared.instance(number).has_records:
@@ -289,14 +312,17 @@ class Replicas:
     ) -> None:
         """Reports the shared topics of which nothing is left. `slots` counts the shared groups."""
         after = ""
-        while topics := [
-            rows.topic for rows in islice(salvaged.catalog.shared.rows("", after), 256)
-        ]:
+        while True:
+            next_rows = islice(salvaged.catalog.shared.rows("", after), _TOPICS_PER_SCAN)
+            topics = [rows.topic for rows in next_rows]
+            if not topics:
+                return
             for topic in topics:
                 slot = slot_of_instance(topic.group_ids[0])
-                if slot >= slots:
+                is_group_lost = slot >= slots
+                if is_group_lost:
                     salvaged.place_instance(topic.number, 0)
-                if slot >= slots or (slot in incomplete and not incomplete[slot].has(topic.number)):
+                if is_group_lost or (slot in incomplete and not incomplete[slot].has(topic.number)):
                     self._report(topic.name, "any records that it had are lost")
             after = topics[-1].name
 
@@ -324,7 +350,8 @@ class Replicas:
             self._rebuilt[replica_id] = loss.lost_entries
             self.findings += (f"{name}: {finding}" for finding in _describe(loss))
         if (end := surviving_end(stored)) is not None:
-            self._ends.append((*end, name))
+            time_ms, next_offset = end
+            self._ends.append(_PartitionEnd(time_ms, next_offset, name))
 
     def ends(self) -> Iterator[str]:
         """Says where each partition ends, beginning with those that were written last."""

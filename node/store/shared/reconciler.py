@@ -59,6 +59,7 @@ _UNSETTLED_MAX = 64
 _SETTLE_S = 10.0
 _SAME_DUE_MS = 1_000  # A due time that moves by no more than this is not logged again.
 FORGET_NOTICES_MIN = 128  # Handled notices are deleted from the catalog once there are this many.
+_NEVER = 1 << 63, 0  # sorts after every (due time, instance)
 
 
 class SharedReconcilers:
@@ -107,7 +108,11 @@ class SharedReconcilers:
 
 
 class _Reconciler:
-    """The reconciler of one group for one term of leadership. Instances go by topic number."""
+    """The reconciler of one group for one term of leadership. Instances go by topic number.
+
+    A due time of 0 means never. Until the store's `may_create` is set, this node's catalog may be
+    stale, so the absence of a topic proves nothing.
+    """
 
     def __init__(
         self, cluster: Cluster, catalog: TopicCatalog, instances: Instances, host: LocalReplica
@@ -125,10 +130,11 @@ class _Reconciler:
         self._handled_notices = 0  # the number of the first notice that no round has handled
         self._opened_notices = 0  # the number of the first notice that `open_new` has not seen
         self._sizes: dict[int, InstanceSize] = {}  # of those in `parking`
+        # These two dicts serve as ordered sets of instances.
         self._to_load = dict(self._store.awake)
         self._to_delete: dict[int, None] = {}
         self._next_due = 0, 0  # (due time, instance) at which the scan for due instances resumes
-        self._unsettled: dict[int, float] = {}  # the loop time of each recent load by a round
+        self._recent_loads: dict[int, float] = {}  # the loop time of each recent load by a round
         self._proposing = asyncio.Lock()
         host.store.log_parking = self._log_parking
         host.store.on_import = instances.notify
@@ -163,6 +169,7 @@ class _Reconciler:
         self._instances.open(self._host, filter(None, topics))
 
     def park(self, number: int, due_at_ms: int) -> None:
+        """Queues the parking of an instance that is being unloaded, for the next round to log."""
         if self._store.may_create:
             self._measure(number)
             self.parking[number] = due_at_ms
@@ -194,12 +201,12 @@ class _Reconciler:
         machine = self._store.instance(number).machine
         rows = self._catalog.consuming_subscriptions(number)
         progress = (read_progress(machine, id_in(machine, row)) for row in rows)
-        return max((one.backlog_records for one in progress), default=0)
+        return max((subscription.backlog_records for subscription in progress), default=0)
 
     async def run(self) -> None:
         while self.leads:
             self.woken.clear()
-            wait_s: float | None = 0.0
+            wait_s: float | None = 0.0  # until the next round; None waits for `woken` alone
             with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, CorruptRow):
                 await self._catch_up()
                 async with self._proposing:
@@ -233,7 +240,7 @@ class _Reconciler:
 
     async def _propose_changes(self) -> None:
         """Logs in one entry which instances are parked, woken, sealed and deleted."""
-        noticed, notices_end = await self._noticed()
+        noticed, notices_end = await self._read_notices()
         if not self.leads:
             return
         store = self._store
@@ -253,6 +260,10 @@ class _Reconciler:
         for opening in openings:  # If one is lost, the next leader needs its notices.
             await asyncio.shield(opening)
         self._handled_notices = max(self._handled_notices, notices_end)
+        self._dequeue_logged(changes, parking)
+
+    def _dequeue_logged(self, changes: InstanceChanges, parking: dict[int, int]) -> None:
+        """Forgets the work that `changes` has done, and queues the woken instances for loading."""
         for number, due_at_ms in parking.items():
             if self.parking.get(number) == due_at_ms and not self._is_parked_again(number, changes):
                 del self.parking[number]
@@ -264,7 +275,7 @@ class _Reconciler:
     def _add_unloaded(self, changes: InstanceChanges, parking: dict[int, int]) -> None:
         """Parks the unloaded instances, except those that are in use again."""
         for number, due_at_ms in parking.items():
-            if number not in self._store.held and self._changes_parking(number, due_at_ms):
+            if number not in self._store.held and self._must_log_parking(number, due_at_ms):
                 self._add_parked(changes, number, due_at_ms)
                 if number in self._sizes:
                     changes.sizes.append(self._sizes[number])
@@ -275,6 +286,7 @@ class _Reconciler:
         store = self._store
         for number, is_new in noticed.items():
             topic = self._catalog.topic(number)
+            # A topic has founders while it moves, and they still need its instance.
             if topic is None or not (topic.is_shared or topic.founders):
                 self._to_delete[number] = None
             elif topic.founders or topic.is_hidden or topic.mirror:
@@ -305,7 +317,7 @@ class _Reconciler:
         changes.due_at_ms.append(due_at_ms)
         self._next_due = min(self._next_due, (due_at_ms, 0) if due_at_ms else _NEVER)
 
-    async def _noticed(self) -> tuple[dict[int, bool], int]:
+    async def _read_notices(self) -> tuple[dict[int, bool], int]:
         """Reads the next notices. Returns their topics, each with whether its only change is its
         creation, and the number of the notice to read next.
 
@@ -334,7 +346,7 @@ class _Reconciler:
         end = head_name(numbers.stop)
         while self.leads and (page := next(pages.scan(head_name(first), end), None)):
             name, _ = page
-            number = int.from_bytes(name[1:9])
+            number = int.from_bytes(name[1:9])  # the inverse of `head_name`
             if name == head_name(number) and self._catalog.topic(number) is None:
                 yield number
             first = number + 1
@@ -357,17 +369,19 @@ class _Reconciler:
         """Proposes the lost moves again, once the catalog has the group's actual voters. Before
         that, the new group would be founded on replicas that the recovery has removed."""
         for topic in topics:
-            row = self._catalog.group(self._host.group_id)
-            real = self._host.raft.configuration
-            is_known = row is not None and set(staying_voters(row)) == set(real.voters)
-            if is_known and refuse_move(self._catalog, topic) is None:
+            listed = self._catalog.group(self._host.group_id)
+            actual = self._host.raft.configuration
+            has_actual_voters = listed is not None and set(staying_voters(listed)) == set(
+                actual.voters
+            )
+            if has_actual_voters and refuse_move(self._catalog, topic) is None:
                 command = BeginMove(topic_id=topic.topic_id)
                 with suppress(ControllerUnavailable):
                     await self._cluster.controller.propose(
                         command, timeout_ms=_CONTROLLER_TIMEOUT_MS
                     )
 
-    def _changes_parking(self, number: int, due_at_ms: int) -> bool:
+    def _must_log_parking(self, number: int, due_at_ms: int) -> bool:
         """Returns whether the parking of an instance has to be logged.
 
         A read loads an instance without waking it, and needs no entry afterwards either.
@@ -375,8 +389,8 @@ class _Reconciler:
         if number in self._store.awake:
             return True
         stored_ms = self._store.due_at_ms(number)
-        is_ahead = not stored_ms or (stored_ms, number) >= self._next_due
-        return not is_ahead or abs(stored_ms - due_at_ms) > _SAME_DUE_MS
+        is_ahead_of_scan = not stored_ms or (stored_ms, number) >= self._next_due
+        return not is_ahead_of_scan or abs(stored_ms - due_at_ms) > _SAME_DUE_MS
 
     def _is_parked_again(self, number: int, changes: InstanceChanges) -> bool:
         """Returns whether an instance was used and unloaded again while `changes` were
@@ -388,31 +402,36 @@ class _Reconciler:
         """Loads some awake or due instances. Returns the seconds until the next is due, or None."""
         store = self._store
         now = asyncio.get_running_loop().time()
-        self._unsettled = {
+        self._recent_loads = {
             number: loaded_at
-            for number, loaded_at in self._unsettled.items()
+            for number, loaded_at in self._recent_loads.items()
             if number in store.held and now - loaded_at < _SETTLE_S
         }
-        room = min(_LOADS_PER_ROUND, _UNSETTLED_MAX - len(self._unsettled))
+        room = min(_LOADS_PER_ROUND, _UNSETTLED_MAX - len(self._recent_loads))
         wait_s = self._take_due(room)
         for number in list(islice(self._to_load, room)):
             del self._to_load[number]
-            if number in store.held:
-                continue
-            if self._instances.get(store.id_of(number), is_brief=True) is not None:
-                self._unsettled[number] = now
-            elif not store.may_create:
-                self._to_load[number] = None
-            elif self._catalog.is_group_deleted(store.id_of(number)):
-                self._to_delete[number] = None
-            else:
-                topic = self._catalog.topic(number)
-                if topic and topic.is_shared and store.is_new(number):
-                    self._to_load[number] = None  # Its opening was refused.
+            if number not in store.held:
+                self._load(number, now)
         return 0.0 if self._to_load else wait_s
 
+    def _load(self, number: int, now: float) -> None:
+        """Loads an instance. If that fails, it may be queued for another attempt or deletion."""
+        store = self._store
+        if self._instances.get(store.id_of(number), is_brief=True) is not None:
+            self._recent_loads[number] = now
+        elif not store.may_create:
+            self._to_load[number] = None
+        elif self._catalog.is_group_deleted(store.id_of(number)):
+            self._to_delete[number] = None
+        else:
+            topic = self._catalog.topic(number)
+            if topic and topic.is_shared and store.is_new(number):
+                self._to_load[number] = None  # Its opening was refused.
+
     def _take_due(self, count: int) -> float | None:
-        """Puts up to `count` due instances ahead of those that are merely awake."""
+        """Puts up to `count` due instances at the front of `_to_load`. Returns the seconds to wait
+        for the next one, or None if there is none."""
         now_ms = self._cluster.time.now_ms()
         due = dict[int, None]()
         wait_s = None
@@ -432,9 +451,6 @@ class _Reconciler:
             command = ForgetNotices(slot=self._slot, end=self._handled_notices)
             with suppress(ControllerUnavailable):
                 await self._cluster.controller.propose(command, timeout_ms=_CONTROLLER_TIMEOUT_MS)
-
-
-_NEVER = 1 << 63, 0  # sorts after every (due time, instance)
 
 
 async def wake_parked(cluster: Cluster, catalog: TopicCatalog) -> None:

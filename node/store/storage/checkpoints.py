@@ -54,8 +54,16 @@ class _Manifest:
 
 
 class CheckpointStore:
-    """Implements `SnapshotStore` of cluster/interfaces.py, which documents the methods. It is not
-    thread-safe."""
+    """Implements `SnapshotStore` of cluster/interfaces.py. It is not thread-safe.
+
+    A new checkpoint is written in one of two ways, and `abandon` discards an unfinished one:
+
+        from this replica's changes:  stage, repeatedly -> put
+        by a catch-up:                stage_fetched, repeatedly -> adopt_fetched_pages -> replace
+
+    Where segments and pages are passed together, the names of the pages begin with PAGE. To *seal*
+    a value is to add its checksum.
+    """
 
     def __init__(
         self,
@@ -83,7 +91,7 @@ class CheckpointStore:
         self._stored_epoch = self._read_epoch(engine)
         self._epoch = self._stored_epoch  # one ahead from `adopt_fetched_pages` until `replace`
         self._page_prefix = self._prefix_of(self._epoch)
-        self._tree = self._tree_of(self._epoch)
+        self._tree = self._tree_of(self._epoch)  # None unless the engine is encrypted
         self._staged_pages: dict[bytes, bytes | None] = {}  # None deletes a page.
         # The state of a catch-up, which fetches the checkpoint of another replica.
         self._is_fetching = False
@@ -118,7 +126,7 @@ class CheckpointStore:
             row = self._tree.get(name) if self._tree else self._engine.get(self._page_prefix + name)
             return None if row is None else unseal(row)
         except (CorruptRow, ValueError) as error:
-            raise self._corrupt_page(error) from error
+            raise self._report_corrupt_page(error) from error
 
     def scan_pages(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         prefix = self._page_prefix
@@ -132,13 +140,14 @@ class CheckpointStore:
             if keys.is_descriptor_page(begin):
                 what = f"a page of group {self._group_id}: {error}"
                 raise CorruptPage(what, begin, is_located=False) from error
-            raise self._corrupt_page(error) from error
+            raise self._report_corrupt_page(error) from error
 
     def pages(
         self, reader: EngineReader, begin: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Verifies and yields sealed pages for another replica. An empty `end` is no limit."""
         prefix = self.page_key(b"", reader)
-        end = min(end or keys.PAGE_TREE, keys.PAGE_TREE)
+        end = min(end or keys.PAGE_TREE, keys.PAGE_TREE)  # The tree's own rows are not pages.
         pages = self._checked_pages(reader, prefix, min(begin, end), end)
         if self._tree and keys.has_text_pages(begin, end):
             return merge(pages, self._tree_pages(PageTree(reader, prefix), begin, end))
@@ -152,11 +161,13 @@ class CheckpointStore:
                 check_page(name, row)
                 yield PAGE + name, row
         except (CorruptRow, ValueError) as error:
-            raise self._corrupt_page(error) from error
+            raise self._report_corrupt_page(error) from error
 
     def _checked_pages(
         self, reader: EngineReader, prefix: bytes, begin: bytes, end: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the pages outside the tree. If the scan itself fails, the damaged page is unknown,
+        and CorruptPage gives the smallest name that was not read."""
         rows = reader.scan(prefix + begin, prefix + end)
         name = None  # set only while a page is verified, so that an error can name it
         try:
@@ -169,11 +180,12 @@ class CheckpointStore:
         except (CorruptRow, ValueError) as error:
             del rows  # The traceback would keep the database locked.
             if name is not None and not _is_repairable(name):
-                raise self._corrupt_page(error) from error
+                raise self._report_corrupt_page(error) from error
             what = f"a page of group {self._group_id}: {error}"
             raise CorruptPage(what, name or begin, is_located=name is not None) from error
 
     def repair_pages(self, batch: WriteBatch, copies: Iterable[tuple[bytes, bytes]]) -> None:
+        """Replaces damaged pages by their copies from another replica's `pages`."""
         for marked_name, copy in copies:
             name = marked_name[len(PAGE) :]
             if not _is_repairable(name):
@@ -200,6 +212,7 @@ class CheckpointStore:
             return True
 
     def stage_fetched(self, batch: WriteBatch, fetched: Iterable[tuple[bytes, bytes]]) -> None:
+        """Stages another replica's segments, and writes its pages under the next epoch."""
         segments = []
         prefix = self._prefix_of(self._stored_epoch + 1)
         self.stage(batch, ())  # deletes any leftovers before the first page is written
@@ -212,15 +225,17 @@ class CheckpointStore:
                 segments.append((name, data))
                 continue
             self._fetched_bytes += len(name) + len(data)
-            if tree and keys.is_text_page(name[len(PAGE) :]):
-                self._put_into(tree, name[len(PAGE) :], data)
+            page = name[len(PAGE) :]
+            if tree and keys.is_text_page(page):
+                self._put_into(tree, page, data)
             else:
-                batch.put(prefix + name[len(PAGE) :], data)
+                batch.put(prefix + page, data)
         if tree:
             tree.write(batch)
         self.stage(batch, segments)
 
     def adopt_fetched_pages(self) -> None:
+        """Makes reads use the fetched pages. `replace` then stores that switch."""
         if self._is_fetching:
             self.usage.deleted_bytes += self.usage.live_bytes()
             self._epoch = self._stored_epoch + 1
@@ -253,6 +268,7 @@ class CheckpointStore:
                 yield name, self._read(self._engine, self._staged_key(name))
 
     def put(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
+        """Activates a checkpoint that consists of the current one plus the staged changes."""
         segments = dict(self._manifest.segments)
         generation = self._manifest.generation + 1
         for name, is_deletion in self._staged.items():
@@ -275,6 +291,7 @@ class CheckpointStore:
         batch.put(self._meta_key, _encode(self._manifest))
 
     def replace(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
+        """Activates a checkpoint of only the staged segments, and deletes all others."""
         for name in self._manifest.segments:
             self._staged.setdefault(name, True)
         if self._epoch != self._stored_epoch:
@@ -326,7 +343,7 @@ class CheckpointStore:
         try:
             tree.put(name, row)
         except (CorruptRow, ValueError) as error:
-            raise self._corrupt_page(error) from error
+            raise self._report_corrupt_page(error) from error
 
     def _delete_pages(self, batch: WriteBatch, epoch: int) -> None:
         delete_all(self._engine, batch, self._prefix_of(epoch), self._prefix_of(epoch + 1))
@@ -338,7 +355,7 @@ class CheckpointStore:
         except (CorruptRow, ValueError) as error:
             raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
 
-    def _corrupt_page(self, error: Exception) -> CorruptCheckpoint:
+    def _report_corrupt_page(self, error: Exception) -> CorruptCheckpoint:
         corrupt = CorruptCheckpoint(f"a page of group {self._group_id}: {error}")
         self._damaged(corrupt)
         return corrupt
@@ -390,16 +407,18 @@ def _encode(manifest: _Manifest) -> bytes:
 def _decode(content: bytes) -> _Manifest:
     """Raises ValueError if the row is malformed or has an unknown version."""
     try:
-        version, generation, index, term, live_index, size, count = _META.unpack_from(content)
+        version, generation, index, term, live_index, configuration_bytes, segment_count = (
+            _META.unpack_from(content)
+        )
         if version != _VERSION:
             raise ValueError(f"version {version} is not known here")
-        at = _META.size + size
-        configuration = Configuration.decode(content[_META.size : at])
+        position = _META.size + configuration_bytes
+        configuration = Configuration.decode(content[_META.size : position])
         segments = {}
-        for _ in range(count):
-            segment_generation, length = _SEGMENT.unpack_from(content, at)
-            at += _SEGMENT.size + length
-            segments[content[at - length : at]] = segment_generation
+        for _ in range(segment_count):
+            segment_generation, name_bytes = _SEGMENT.unpack_from(content, position)
+            position += _SEGMENT.size + name_bytes
+            segments[content[position - name_bytes : position]] = segment_generation
     except struct.error as error:
         raise ValueError(f"not a meta row: {error}") from error
     return _Manifest(generation, CheckpointMeta(index, term, configuration, live_index), segments)

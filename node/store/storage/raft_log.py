@@ -5,6 +5,9 @@ messages.
        generation g-1   |            generation g           |       generation g+1
                          ^first_index            last_index^
 
+Raft replicates the *tail*. `compact` turns its oldest entries into *history*, which stays only for
+the records in it. A *segment* is a range of indexes that are stored under one generation.
+
 A catch-up stages the entries it receives under the next generation, which readers ignore, in any
 number of batches. `switch` then installs them atomically, by writing the one row that maps indexes
 to generations.
@@ -203,15 +206,15 @@ class RaftLog:
         if index < meta.first_index:
             return
         base_term = self.term(index)
-        below = [(at, members) for at, members in self.configurations if at <= index]
-        for folded, _ in below:
-            batch.delete(keys.index_key(self._configuration_prefix, folded))
-        self.configurations = [below[-1], *self.configurations[len(below) :]]
+        # The last configuration up to `index` moves into the meta row, and replaces their rows.
+        compacted = [(at, members) for at, members in self.configurations if at <= index]
+        for configuration_index, _ in compacted:
+            batch.delete(keys.index_key(self._configuration_prefix, configuration_index))
+        base = compacted[-1]
+        self.configurations = [base, *self.configurations[len(compacted) :]]
         self._terms.drop_below(index + 1)
         self._cache.drop_below(index + 1)
-        self._put_meta(
-            batch, replace(meta, first_index=index + 1, base_term=base_term, base=below[-1])
-        )
+        self._put_meta(batch, replace(meta, first_index=index + 1, base_term=base_term, base=base))
         self._put_sizes(batch)
         if 0 < self.staged_index <= index:
             self.unstage(batch)  # The log has passed an abandoned catch-up.
@@ -226,13 +229,14 @@ class RaftLog:
         self.deleted_bytes += bytes_before - self._sizes.bytes
         self._put_sizes(batch)
         ends = [segment.first_index for segment in self._meta.segments[1:]]
-        empty = sum(end <= below for end in ends)  # segments that end below it
-        if empty:
-            kept = self._meta.segments[empty:]
+        emptied_count = sum(end <= below for end in ends)  # segments that end below it
+        if emptied_count:
+            kept = self._meta.segments[emptied_count:]
             kept = (replace(kept[0], first_index=1), *kept[1:])
             self._put_meta(batch, replace(self._meta, segments=kept))
 
     def delete_runs(self, batch: WriteBatch, runs: Sequence[tuple[int, int, int]]) -> None:
+        """Deletes runs of history, each (first, last, bytes). 0 bytes means all that is there."""
         for first, last, size in runs:
             assert last < self._meta.first_index, f"{last} is in the tail of group {self.group_id}"
             first = max(first, self._sizes.low)
@@ -254,10 +258,10 @@ class RaftLog:
         for before, after in pairwise((first - 1, *kept, last + 1)):
             if before + 1 < after and self._may_have_entries(before + 1, after):
                 self._delete_entries(batch, before + 1, after - 1)
-        held_bytes = self._sizes.bytes
+        bytes_before = self._sizes.bytes
         self._sizes.resize(first, last, sum(kept.values()) + len(kept) * STORED_OVERHEAD_BYTES)
-        self.deleted_bytes += max(0, held_bytes - self._sizes.bytes)
-        if held_bytes != self._sizes.bytes:
+        self.deleted_bytes += max(0, bytes_before - self._sizes.bytes)
+        if bytes_before != self._sizes.bytes:
             self._put_sizes(batch)
 
     def _may_have_entries(self, first: int, end: int) -> bool:
@@ -300,35 +304,36 @@ class RaftLog:
         self.staged_bytes = 0
 
     def switch(self, batch: WriteBatch, meta: CheckpointMeta, applied_index: int) -> None:
+        """Ends a catch-up: the staged entries become history, and the tail starts after `meta`."""
         assert applied_index < meta.index, f"checkpoint {meta.index} is not above {applied_index}"
         assert applied_index <= self.last_index, f"applied {applied_index} > {self.last_index}"
         old = self._meta
-        above = applied_index + 1
+        first_unapplied = applied_index + 1
         # Keep this log's entries up to the applied index, and the staged ones from there to the
         # checkpoint.
         for segment in old.segments:
-            self._delete_range(batch, segment.generation, above, None)
-        staged = old.generation + 1
-        self._delete_range(batch, staged, 0, above)
-        self._delete_range(batch, staged, meta.index + 1, None)
+            self._delete_range(batch, segment.generation, first_unapplied, None)
+        staged_generation = old.generation + 1
+        self._delete_range(batch, staged_generation, 0, first_unapplied)
+        self._delete_range(batch, staged_generation, meta.index + 1, None)
         batch.delete_range(self._configuration_prefix, keys.prefix_end(self._configuration_prefix))
         batch.delete(self._key(keys.STAGED_BYTES))
-        kept = tuple(segment for segment in old.segments if segment.first_index < above)
-        segments = (*kept, Segment(staged, above if kept else 1))
+        kept = tuple(segment for segment in old.segments if segment.first_index < first_unapplied)
+        segments = (*kept, Segment(staged_generation, first_unapplied if kept else 1))
         # The tail starts empty. The sizes of the history and the hard state outlast `_reset`.
         sizes = self._sizes
         staged_from = self._staged_from
         staged_bytes = self.staged_bytes
-        held_bytes = sizes.bytes
-        sizes.truncate(above)
-        sizes.low = min(sizes.low, above)
-        self.deleted_bytes += held_bytes - sizes.bytes
+        bytes_before = sizes.bytes
+        sizes.truncate(first_unapplied)
+        sizes.low = min(sizes.low, first_unapplied)
+        self.deleted_bytes += bytes_before - sizes.bytes
         hard_state = self.hard_state
         base = (meta.index, meta.configuration)
         self._reset(LogMeta(meta.index + 1, meta.term, base, segments))
         self.hard_state = hard_state
         self._sizes = sizes
-        if above < staged_from <= meta.index:
+        if first_unapplied < staged_from <= meta.index:
             sizes.skip(staged_from - 1)  # The sender had trimmed these entries.
         sizes.add(meta.index, staged_bytes)
         self._put_meta(batch, self._meta)
@@ -480,9 +485,9 @@ class RaftLog:
 
     def _truncate(self, batch: WriteBatch, first: int, overwritten_to: int) -> None:
         """Discards the entries from `first` on. Those about to be overwritten are not deleted."""
-        below = max(first, overwritten_to + 1)
-        if below <= self.last_index:
-            self._delete_entries(batch, below, self.last_index)
+        first_deleted = max(first, overwritten_to + 1)
+        if first_deleted <= self.last_index:
+            self._delete_entries(batch, first_deleted, self.last_index)
         for index, _ in self.configurations:
             if index >= first:
                 batch.delete(keys.index_key(self._configuration_prefix, index))

@@ -13,7 +13,11 @@ begin with `m` and the mirror's number as a u64, followed by one of these:
     SET_ASIDE   wall time u64, topic u64   a topic that the mirror has set aside until then
 
 Under the number FORMER_MIRRORS, COPIED pages name the source clusters of promoted definitions.
-model.py and definitions.py define the terms.
+
+A standby's copies are read-only until its mirror is *promoted*. A mirror does not delete a topic at
+once, but *sets it aside* until `kept_until_ms`. A *definition* is a row that belongs to no topic,
+such as a user, and its Origin says whether only mirrors have brought it here. A row's *key*
+identifies it in both clusters (keys.py).
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ FORMER_MIRRORS = 0
 REMEMBERED_CHANGES_MAX = 50_000
 _SKIPPED_CHANGES = 1 << 32  # far more than are remembered
 _PROBLEMS_PER_PAGE = 64
+_AFTER_ALL_NAMES = b"\xff" * 9  # sorts after every name, even one that begins with a u64
 _selected_by = attrgetter("name", "is_hidden", "mirror")  # decide whether a mirror copies a topic
 
 
@@ -107,7 +112,7 @@ class MirrorTables(SweepTables, EventTables):
         return newest_first[::-1][:count_max]
 
     def forget_changes(self, count: int = _SKIPPED_CHANGES) -> None:
-        """Makes every standby list all rows again."""
+        """Makes every standby list all rows again, by counting changes whose keys are unknown."""
         self._count_changes(count)
         self._changed_keys.clear()
 
@@ -144,8 +149,8 @@ class MirrorTables(SweepTables, EventTables):
             name = self.mirrors[topic.mirror].name
             return f"{topic.name} is read-only until the mirror {name} is promoted"
         for _, row in sorted(self._mirrors_by_phase.get(MirrorPhase.HANDED_OVER, {}).items()):
-            is_back = any(selection_of(config).has_topic(topic) for config in row.taken_back)
-            if selection_of(row.config).has_topic(topic) and not is_back:
+            is_taken_back = any(selection_of(config).has_topic(topic) for config in row.taken_back)
+            if selection_of(row.config).has_topic(topic) and not is_taken_back:
                 return f"{topic.name} is read-only because the standby {row.name} has taken over"
         return None
 
@@ -158,8 +163,10 @@ class MirrorTables(SweepTables, EventTables):
         """Returns whether the topic is being restored or is read-only, so that its leaders must not
         act by themselves."""
         topic = self.topic(number)
-        if topic is None or topic.is_hidden:
-            return topic is not None
+        if topic is None:
+            return False
+        if topic.is_hidden:
+            return True
         return bool(self.mirrors and self.why_read_only(topic))
 
     def is_filling(self, topic: Topic, is_from_source: bool) -> bool:
@@ -184,6 +191,7 @@ class MirrorTables(SweepTables, EventTables):
         return [exchange for exchange in dependents if not self._is_followed(exchange)]
 
     def _is_followed(self, row: object) -> bool:
+        """Returns whether a mirror that still follows its source has copied the row."""
         mirrors = (mirror for mirror in self.mirrors.values() if mirror.phase in FOLLOWING_PHASES)
         return any(self.is_copied(mirror.number, row) for mirror in mirrors)
 
@@ -198,6 +206,7 @@ class MirrorTables(SweepTables, EventTables):
             return None
         if recorded := int.from_bytes(page):
             return Origin(recorded)
+        # The page holds no origin, so infer one. A mirror has not brought an older object.
         if isinstance(row, StoredObject) and row.created_at_ms < mirror.created_at_ms:
             return Origin.RETURNED
         return self.unrecorded_origin(mirror)
@@ -230,6 +239,8 @@ class MirrorTables(SweepTables, EventTables):
                 self._policy_changed(row)
 
     def mirrors_of(self, row: object) -> list[StoredMirror]:
+        """Returns the mirrors that have copied a row, or none if it is this cluster's own. The
+        promotion of any of them makes a definition this cluster's own."""
         if isinstance(row, Topic):
             return [self.mirrors[row.mirror]] if row.mirror else []
         if not self.mirrors or not kinds.is_definition(row):
@@ -274,11 +285,13 @@ class MirrorTables(SweepTables, EventTables):
     ) -> list[tuple[bytes, bytes]]:
         """Returns the (name, value) of the next pages of a kind. Names omit the mirror and the
         kind."""
-        first = _prefix(mirror) + kind
-        pages = self.pages.scan(first + after + b"\0", first + b"\xff" * 9)
-        return [(name[len(first) :], value) for name, value in islice(pages, count_max)]
+        prefix = _prefix(mirror) + kind
+        begin = prefix + after + b"\0"  # the smallest name above `after`
+        pages = self.pages.scan(begin, prefix + _AFTER_ALL_NAMES)
+        return [(name[len(prefix) :], value) for name, value in islice(pages, count_max)]
 
     def copied_number(self, mirror: int, key: str) -> int:
+        """Returns the local number of a source's topic or subscription, or 0 if it has no copy."""
         return int.from_bytes(self.mirror_page(mirror, COPIED, key.encode()) or b"")
 
     def copied_topic(self, mirror: int, source_id: str) -> Topic | None:
@@ -316,7 +329,7 @@ class MirrorTables(SweepTables, EventTables):
         """Yields all problems with their keys. The catalog may change between two pages."""
         after = b""
         while pages := self.mirror_pages(mirror, PROBLEM, _PROBLEMS_PER_PAGE, after):
-            after = pages[-1][0]
+            after, _ = pages[-1]
             yield [RowProblem(*json.loads(value))._replace(key=k.decode()) for k, value in pages]
 
     def set_aside_until(

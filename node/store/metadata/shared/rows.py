@@ -7,15 +7,19 @@ The first byte of a page's name gives its kind:
     #  topic number u64             the topic's name
     s  subscription number u64      the number of its topic
     q  queue key                    the number of its topic, unless the key is the topic's name
-    c  namespace                    the number of its shared topics
+    c  namespace                    the count of its shared topics
     d  topic number u64             see denied_sources.py
     f  and g                        see routing/filter_index.py
     h  restore mark                 see restore/apply.py
     m  mirror number u64            see mirrors/tables.py
-    n  slot u8, notice number u64   the number of the topic that it names, or the ends of a range
-                                    A further byte marks a topic that is new.
+    n  slot u8, notice number u64   a Notice: one topic number u64, followed by _NEW if the topic is
+                                    new, or else the first and the last number of a range
 
-What the cache holds never affects a result.
+A *slot* is the position of a shared group among all of them, and a *queue key* is the name of the
+object that defines a named queue.
+
+A change edits the cached SharedTopic, whose `t` page is written by the next `save`. The other pages
+are written at once. What the cache holds never affects a result.
 """
 
 from __future__ import annotations
@@ -39,6 +43,15 @@ from node.store.metadata.topics.model import (
     is_topic_name,
     namespace_of,
 )
+
+# The kinds of pages in the table above.
+_ROWS_BY_NAME = b"t"
+_NAME_BY_NUMBER = b"#"
+_NAME_BY_NUMBER_END = b"$"  # the next byte, which ends a scan
+_TOPIC_BY_SUBSCRIPTION = b"s"
+_TOPIC_BY_QUEUE = b"q"
+_COUNT_BY_NAMESPACE = b"c"
+_NOTICE = b"n"
 
 CACHED_TOPICS_MAX = 8_192
 _ABSENT_NAMES_MAX = 256
@@ -65,8 +78,8 @@ class SharedTopic:
     subscription_by_name: dict[str, Subscription] = field(default_factory=dict)
     objects: dict[str, StoredObject] = field(default_factory=dict)  # by queue key
     idle_marks: dict[int, IdleMark] = field(default_factory=dict)
-    queue_count: int = 0  # of its subscriptions
-    # A topic may have thousands of subscriptions, so these are kept until it changes.
+    queue_count: int = 0  # how many of its subscriptions are queues
+    # A topic may have thousands of subscriptions, so these views are cached until it changes.
     _sorted: list[Subscription] | None = None
     _queues: list[Subscription] | None = None
     _queue_objects: dict[str, StoredObject] | None = None
@@ -148,7 +161,7 @@ class SharedTopics:
             return shared
         if not self.factor or not 0 <= number < 2**64:
             return None
-        name = self._pages.get(b"#" + _u64(number))
+        name = self._pages.get(_NAME_BY_NUMBER + _u64(number))
         return None if name is None else self._load(name)
 
     def named(self, name: str) -> SharedTopic | None:
@@ -167,16 +180,20 @@ class SharedTopics:
     def with_subscription(self, number: int) -> SharedTopic | None:
         if (shared := self._by_subscription.get(number)) is not None:
             return shared
-        return self._referred(b"s" + _u64(number)) if 0 <= number < 2**64 else None
+        return (
+            self._referred(_TOPIC_BY_SUBSCRIPTION + _u64(number)) if 0 <= number < 2**64 else None
+        )
 
     def queue_object(self, key: str) -> StoredObject | None:
         shared = self.named(key)
         if shared is None or key not in shared.objects:
-            shared = self._referred(b"q" + key.encode(errors="replace"))
+            shared = self._referred(_TOPIC_BY_QUEUE + key.encode(errors="replace"))
         return None if shared is None else shared.objects[key]
 
     def count_in(self, namespace: str) -> int:
-        page = self._pages.get(b"c" + namespace.encode(errors="replace")) if self.factor else None
+        if not self.factor:
+            return 0
+        page = self._pages.get(_COUNT_BY_NAMESPACE + namespace.encode(errors="replace"))
         return int.from_bytes(page or b"")
 
     def notice(self, slot: int, number: int) -> Notice:
@@ -191,29 +208,35 @@ class SharedTopics:
     # They bypass the cache. An iterator must not be used after the event loop has run.
 
     def namespaces(self) -> list[str]:
-        return [name[1:].decode() for name, _ in self._scan(b"c", "", "")]
+        return [name[1:].decode() for name, _ in self._scan(_COUNT_BY_NAMESPACE, "", "")]
 
     def names(self, prefix: str = "", after: str = "") -> Iterator[str]:
         """Yields the full names above `after` that have the prefix, in order, also hidden ones."""
-        return (name[1:].decode() for name, _ in self._scan(b"t", prefix, after))
+        return (name[1:].decode() for name, _ in self._scan(_ROWS_BY_NAME, prefix, after))
 
     def numbers(self, after: int) -> Iterator[int]:
         """Yields the numbers of the topics above `after`, in order, also hidden ones."""
-        pages = self._pages.scan(b"#" + _u64(after) + b"\0", b"$") if self.factor else ()
+        pages = (
+            self._pages.scan(_NAME_BY_NUMBER + _u64(after) + b"\0", _NAME_BY_NUMBER_END)
+            if self.factor
+            else ()
+        )
         return (int.from_bytes(name[1:]) for name, _ in pages)
 
     def rows(self, prefix: str = "", after: str = "") -> Iterator[SharedRows]:
         """Yields the rows of the topics that `names` yields."""
-        return (self._rows(value) for _, value in self._scan(b"t", prefix, after))
+        return (self._rows(value) for _, value in self._scan(_ROWS_BY_NAME, prefix, after))
 
     def queue_keys(self, prefix: str = "", after: str = "") -> Iterator[str]:
         """Yields the keys under which shared topics may have queues, in order. Keys may repeat."""
-        others = (name[1:].decode() for name, _ in self._scan(b"q", prefix, after))
+        others = (name[1:].decode() for name, _ in self._scan(_TOPIC_BY_QUEUE, prefix, after))
         return merge(self.names(prefix, after), others)
 
     def _scan(self, kind: bytes, prefix: str, after: str) -> Iterator[tuple[bytes, Any]]:
+        """Returns the pages of a kind whose names have the prefix and sort above `after`."""
         self.save()
         first = kind + prefix.encode(errors="replace")
+        # Appending a zero byte gives the smallest name above `after`.
         begin = max(first, kind + after.encode(errors="replace") + b"\0")
         end = first + _NAME_END
         return self._pages.scan(begin, end) if self.factor and begin < end else iter(())
@@ -226,40 +249,40 @@ class SharedTopics:
         old = None if shared is None else shared.topic
         if shared is None:
             shared = SharedTopic(topic)
-            self._count(topic, 1)
+            self._count_topic(topic, 1)
         else:
             del self._by_name[shared.topic.name]
             if shared.topic.name != topic.name:
-                self._pages.put(b"t" + shared.topic.name.encode(), None)
+                self._pages.put(_ROWS_BY_NAME + shared.topic.name.encode(), None)
             if namespace_of(shared.topic.name) != namespace_of(topic.name):
-                self._count(shared.topic, -1)
-                self._count(topic, 1)
+                self._count_topic(shared.topic, -1)
+                self._count_topic(topic, 1)
         shared.topic = topic
         self._absent.discard(topic.name)
         if old is None or old.name != topic.name:
-            self._pages.put(b"#" + _u64(topic.number), topic.name.encode())
+            self._pages.put(_NAME_BY_NUMBER + _u64(topic.number), topic.name.encode())
         self._cached[topic.number] = shared
         self._by_name[topic.name] = shared
-        self._touch(shared)
+        self._mark_changed(shared)
         return old
 
     def drop_topic(self, shared: SharedTopic) -> None:
         """Deletes a topic that has no other rows left."""
         topic = shared.topic
         assert not shared.subscriptions, f"{topic.name} has subscriptions"
-        self._touch(shared)
+        self._mark_changed(shared)
         del self._unsaved[topic.number]
         self._evict(shared)
-        self._pages.put(b"#" + _u64(topic.number), None)
-        self._pages.put(b"t" + topic.name.encode(), None)
-        self._count(topic, -1)
+        self._pages.put(_NAME_BY_NUMBER + _u64(topic.number), None)
+        self._pages.put(_ROWS_BY_NAME + topic.name.encode(), None)
+        self._count_topic(topic, -1)
 
     def put(self, shared: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
-        self._touch(shared)
+        self._mark_changed(shared)
         if isinstance(row, Subscription):
             if row.number not in shared.subscriptions:
-                self._pages.put(b"s" + _u64(row.number), _u64(row.topic))
-                self._update(subscriptions=self.counters.subscriptions + 1)
+                self._pages.put(_TOPIC_BY_SUBSCRIPTION + _u64(row.number), _u64(row.topic))
+                self._update_counters(subscriptions=self.counters.subscriptions + 1)
                 if _is_queue(row):
                     shared.queue_count += 1
             shared.subscriptions[row.number] = row
@@ -267,23 +290,23 @@ class SharedTopics:
             self._by_subscription[row.number] = shared
         elif isinstance(row, StoredObject):
             if row.name != shared.topic.name:
-                self._pages.put(b"q" + row.name.encode(), _u64(shared.topic.number))
+                self._pages.put(_TOPIC_BY_QUEUE + row.name.encode(), _u64(shared.topic.number))
             shared.objects[row.name] = row
         else:
             shared.idle_marks[row.subscription] = row
 
     def drop(self, shared: SharedTopic, row: Subscription | StoredObject | IdleMark) -> None:
-        self._touch(shared)
+        self._mark_changed(shared)
         if isinstance(row, Subscription):
-            self._pages.put(b"s" + _u64(row.number), None)
-            self._update(subscriptions=self.counters.subscriptions - 1)
+            self._pages.put(_TOPIC_BY_SUBSCRIPTION + _u64(row.number), None)
+            self._update_counters(subscriptions=self.counters.subscriptions - 1)
             if _is_queue(row):
                 shared.queue_count -= 1
             del shared.subscriptions[row.number], shared.subscription_by_name[row.name]
             del self._by_subscription[row.number]
         elif isinstance(row, StoredObject):
             if row.name != shared.topic.name:
-                self._pages.put(b"q" + row.name.encode(), None)
+                self._pages.put(_TOPIC_BY_QUEUE + row.name.encode(), None)
             del shared.objects[row.name]
         else:
             del shared.idle_marks[row.subscription]
@@ -300,20 +323,21 @@ class SharedTopics:
         ends = list(self.counters.next_notices)
         self._pages.put(_notice_name(slot, ends[slot]), page)
         ends[slot] += 1
-        self._update(next_notices=tuple(ends))
+        self._update_counters(next_notices=tuple(ends))
 
     def forget_notices(self, slot: int, end: int) -> None:
+        """Deletes a shared group's notices below the notice number `end`."""
         firsts = list(self.counters.first_notices)
         for number in range(firsts[slot], end):
             self._pages.put(_notice_name(slot, number), None)
         firsts[slot] = end
-        self._update(first_notices=tuple(firsts))
+        self._update_counters(first_notices=tuple(firsts))
 
     def save(self) -> None:
         """Puts the changed topics into their pages, which allows the cache to evict them."""
         while self._unsaved:
             _, shared = self._unsaved.popitem()
-            self._pages.put(b"t" + shared.topic.name.encode(), shared.rows())
+            self._pages.put(_ROWS_BY_NAME + shared.topic.name.encode(), shared.rows())
         while len(self._cached) > CACHED_TOPICS_MAX:
             self._evict(next(iter(self._cached.values())))
 
@@ -323,8 +347,7 @@ class SharedTopics:
         changed, self._changed = self._changed, {}
         return changed
 
-    def _touch(self, shared: SharedTopic) -> None:
-        """Marks a topic as changed."""
+    def _mark_changed(self, shared: SharedTopic) -> None:
         self.changes += 1
         shared.forget_views()
         if shared.topic.number not in self._unsaved:
@@ -332,14 +355,17 @@ class SharedTopics:
         self._unsaved[shared.topic.number] = shared
         self._changed[shared.topic.group_ids[0]] = shared.topic
 
-    def _count(self, topic: Topic, step: int) -> None:
+    def _count_topic(self, topic: Topic, step: int) -> None:
+        """Adds `step`, which is 1 or -1, to the counts of the namespace and of the cluster."""
         namespace = namespace_of(topic.name)
         counters = self.counters
         count = self.count_in(namespace) + step
-        self._pages.put(b"c" + namespace.encode(), _u64(count) if count else None)
-        self._update(topics=counters.topics + step, topics_ever=counters.topics_ever + max(step, 0))
+        self._pages.put(_COUNT_BY_NAMESPACE + namespace.encode(), _u64(count) if count else None)
+        self._update_counters(
+            topics=counters.topics + step, topics_ever=counters.topics_ever + max(step, 0)
+        )
 
-    def _update(self, **values: Any) -> None:
+    def _update_counters(self, **values: Any) -> None:
         self._counters.put(replace(self.counters, **values))
 
     # --- the cache -------------------------------------------------------------------------------
@@ -350,24 +376,25 @@ class SharedTopics:
         return None if number is None else self.numbered(int.from_bytes(number))
 
     def _rows(self, value: SharedRows | bytes) -> SharedRows:
+        """Decodes a page if necessary, and gives its topic the current replication factor."""
         rows: SharedRows = value if isinstance(value, SharedRows) else self._decode(value)
         if rows.topic.replication_factor == self.factor:
             return rows
         return replace(rows, topic=replace(rows.topic, replication_factor=self.factor))
 
     def _load(self, name: bytes) -> SharedTopic | None:
-        if (value := self._pages.get(b"t" + name)) is None:
+        if (value := self._pages.get(_ROWS_BY_NAME + name)) is None:
             return None
         if not self._unsaved:  # Otherwise a command is under way, and may hold cached topics.
-            self.save()
+            self.save()  # With nothing to save, this only evicts.
         rows = self._rows(value)
         shared = SharedTopic(
-            rows.topic,
-            {row.number: row for row in rows.subscriptions},
-            {row.name: row for row in rows.subscriptions},
-            {row.name: row for row in rows.objects},
-            {row.subscription: row for row in rows.idle_marks},
-            sum(map(_is_queue, rows.subscriptions)),
+            topic=rows.topic,
+            subscriptions={row.number: row for row in rows.subscriptions},
+            subscription_by_name={row.name: row for row in rows.subscriptions},
+            objects={row.name: row for row in rows.objects},
+            idle_marks={row.subscription: row for row in rows.idle_marks},
+            queue_count=sum(map(_is_queue, rows.subscriptions)),
         )
         self._cached[shared.topic.number] = shared
         self._by_name[shared.topic.name] = shared
@@ -393,4 +420,4 @@ def _u64(number: int) -> bytes:
 
 
 def _notice_name(slot: int, number: int) -> bytes:
-    return b"n" + slot.to_bytes(1) + _u64(number)
+    return _NOTICE + slot.to_bytes(1) + _u64(number)

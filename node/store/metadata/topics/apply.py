@@ -1,8 +1,18 @@
-"""Applies the catalog commands on topics, subscriptions and producer ids, deterministically."""
+"""Applies the catalog commands on topics, subscriptions and producer ids, deterministically.
+
+Each command's function changes the tables and returns the reply, or returns a refusal. A `refuse_`
+function only checks, and returns None if it has no objection. Repeating a creation or an alteration
+with the same settings succeeds, so that callers can retry. A rule that a later release introduced
+depends on the machine version, so that all replicas apply a command alike.
+
+A dedicated topic gets a Raft group for each partition. A shared topic gets an *instance* in a
+shared group, whose position among those groups is its *slot*.
+"""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import NamedTuple
 
 from cluster import features
 from cluster.controller.apply_groups import (
@@ -60,13 +70,19 @@ from node.store.metadata.topics.tables import TopicTables
 LONG_SETTINGS = bad_config(f"the settings have more than {SETTINGS_BYTES_MAX} bytes")
 
 
+class LimitUsage(NamedTuple):
+    name: str
+    limit: int
+    usage: int
+
+
 def create_topic(
     tables: SecurityTables, command: t.CreateTopic, given_slot: int | None = None
 ) -> CatalogReply:
     """Creates a topic. A shared one goes to the existing shared group `given_slot`, if that is
     set."""
-    version = COORDINATOR_VERSIONS.get(command.name)
-    is_internal = version is not None and tables.counters.machine_version >= version
+    internal_since = COORDINATOR_VERSIONS.get(command.name)
+    is_internal = internal_since is not None and tables.counters.machine_version >= internal_since
     find_topic = tables.internal_topic if is_internal else tables.topic_by_name
     existing = find_topic(command.name)
     if existing is not None:
@@ -233,24 +249,25 @@ def refuse_subscription(
 
 def subscription_limits(
     tables: TopicTables, topic: int, kind: SubscriptionKind, *, is_shared: bool = False
-) -> list[tuple[str, int, int]]:
-    """Returns the name, value and present use of each limit on a new subscription of a topic.
-    `is_shared` describes a topic that does not exist yet."""
-    is_by_kind = tables.counters.machine_version >= features.MANY_GROUPS
-    kinds = [kind] if is_by_kind else list(SubscriptionKind)
-    of_topic = sum(tables.count_subscriptions(one, topic) for one in kinds)
+) -> list[LimitUsage]:
+    """Returns the two limits on a new subscription, per topic and per cluster, with their present
+    usage. `is_shared` describes a topic that does not exist yet."""
+    has_limits_by_kind = tables.counters.machine_version >= features.MANY_GROUPS
+    counted_kinds = [kind] if has_limits_by_kind else list(SubscriptionKind)
+    in_topic = sum(tables.count_subscriptions(counted, topic) for counted in counted_kinds)
     is_shared = is_shared or tables.shared.numbered(topic) is not None
-    total = 0 if is_shared else sum(map(tables.count_subscriptions, kinds))
-    if is_by_kind and kind is SubscriptionKind.STREAM:
+    # The cluster's limit does not apply to shared topics, whose rows are not in memory.
+    in_cluster = 0 if is_shared else sum(map(tables.count_subscriptions, counted_kinds))
+    if has_limits_by_kind and kind is SubscriptionKind.STREAM:
         return [
-            ("streams_per_topic", STREAMS_PER_TOPIC_MAX, of_topic),
-            ("streams", STREAMS_MAX, total),
+            LimitUsage("streams_per_topic", STREAMS_PER_TOPIC_MAX, in_topic),
+            LimitUsage("streams", STREAMS_MAX, in_cluster),
         ]
-    has_many = tables.counters.machine_version >= features.MANY_QUEUES
-    per_topic = QUEUES_PER_TOPIC_MAX if has_many else SUBSCRIPTIONS_PER_TOPIC_MAX
+    allows_many_queues = tables.counters.machine_version >= features.MANY_QUEUES
+    per_topic_max = QUEUES_PER_TOPIC_MAX if allows_many_queues else SUBSCRIPTIONS_PER_TOPIC_MAX
     return [
-        ("subscriptions_per_topic", per_topic, of_topic),
-        ("subscriptions", SUBSCRIPTIONS_MAX, total),
+        LimitUsage("subscriptions_per_topic", per_topic_max, in_topic),
+        LimitUsage("subscriptions", SUBSCRIPTIONS_MAX, in_cluster),
     ]
 
 
@@ -284,6 +301,7 @@ def delete_subscription(tables: TopicTables, command: t.DeleteSubscription) -> C
 
 
 def set_idle_marks(tables: TopicTables, command: t.SetIdleMarks) -> CatalogReply:
+    """Records since when subscriptions have been unused. An empty digest removes a mark."""
     for mark in command.marks:
         if mark.digest and tables.subscription(mark.subscription) is not None:
             tables.put(mark)
@@ -310,13 +328,15 @@ def allocate_producer_ids(tables: TopicTables, command: t.AllocateProducerIds) -
 
 
 def open_named_producer(tables: TopicTables, command: t.OpenNamedProducer) -> CatalogReply:
+    """Gives a producer name its next epoch, which fences the name's previous user."""
     existing = tables.producer(command.name)
     if existing is None and not is_topic_name(command.name):
         return bad_name(f"not a producer name: {command.name[:200]!r}")
     if existing is None and tables.producer_count >= NAMED_PRODUCERS_MAX:
         return over_limit(f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum")
     owner = existing.owner if existing is not None else ""
-    if command.owner and owner not in ("", command.owner) and not command.takes_over:
+    belongs_to_another = command.owner and owner not in ("", command.owner)
+    if belongs_to_another and not command.takes_over:
         return refusal(
             t.TopicReason.PERMISSION_DENIED,
             f"the producer name {command.name} belongs to another principal",

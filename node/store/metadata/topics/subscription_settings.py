@@ -1,6 +1,11 @@
 """Validates, stores and interprets the settings of a subscription (`SubscriptionConfig`).
 
 Unsupported settings are rejected by name, so that no client relies on one that would be ignored.
+
+`check` validates a request, and `stored` serializes its explicit fields for the catalog.
+`with_defaults` reads them back, and `queue_settings` turns them into the QueueSettings that
+partition leaders use. A *declared* queue, which DeclareQueue has created, also has RabbitMQ's
+settings in a nested QueueConfig, from which its QueueRules come.
 """
 
 from __future__ import annotations
@@ -58,6 +63,7 @@ _MAXIMA = {
     "lease_total_ms_max": _LEASE_MS_MAX,
 }
 _FAILED_ATTEMPTS_MAX = 20  # the default if there is a dead-letter topic
+# An empty value turns these settings off, so every kind of subscription accepts that value.
 _OFF_WHEN_EMPTY = (
     "subject_filter",
     "ordered_by_key",
@@ -90,15 +96,15 @@ class QueueRules:
 
     auto_delete: bool = False
     priority_max: int = 0
-    overflow: int = 0
+    overflow: int = 0  # a QUEUE_OVERFLOW_ value
     message_ttl_ms: int | None = None
     idle_expiry_ms: int | None = None
     length_max: int | None = None
     length_bytes_max: int | None = None
     dead_letter_exchange: str | None = None
     dead_letter_routing_key: str | None = None
-    dead_letter_strategy: int = 0
-    earlier_ttls: tuple[TtlPeriod, ...] = ()  # oldest first
+    dead_letter_strategy: int = 0  # a DEAD_LETTER_STRATEGY_ value
+    earlier_ttls: tuple[TtlPeriod, ...] = ()  # those before `message_ttl_ms`, oldest first
 
     def ttl_ms_of(self, appended_ms: int) -> int | None:
         for period in self.earlier_ttls:
@@ -127,6 +133,7 @@ class QueueRules:
 
     @property
     def drops_head(self) -> bool:
+        """Whether a full queue makes room by removing the messages at its head."""
         return self.has_length_limit and not self.rejects_overflow
 
     @property
@@ -137,8 +144,13 @@ class QueueRules:
     @property
     def is_watched(self) -> bool:
         """Whether the leader must act promptly even while the queue has no consumer."""
-        timed = self.message_ttl_ms, self.idle_expiry_ms, self.dead_letter_exchange
-        return self.auto_delete or self.has_length_limit or timed != (None, None, None)
+        return (
+            self.auto_delete
+            or self.has_length_limit
+            or self.message_ttl_ms is not None
+            or self.idle_expiry_ms is not None
+            or self.dead_letter_exchange is not None
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +231,7 @@ class QueueSettings:
         return backoff_ms(failed_attempts, self.retry_delay_ms, self.retry_delay_ms_max)
 
 
+# These fields of QueueSettings are computed. The others are copied from SubscriptionConfig by name.
 _DERIVED_FIELDS = (
     "rules",
     "is_declared",
@@ -353,10 +366,10 @@ def _check_dead_letter_topic(name: str, topic: str) -> None:
 
 def stored(config: pb.SubscriptionConfig) -> bytes:
     """Serializes the explicit fields for the catalog, which stores the kind separately."""
-    kept = pb.SubscriptionConfig()
-    kept.CopyFrom(config)
-    kept.ClearField("kind")
-    return kept.SerializeToString(deterministic=True)
+    without_kind = pb.SubscriptionConfig()
+    without_kind.CopyFrom(config)
+    without_kind.ClearField("kind")
+    return without_kind.SerializeToString(deterministic=True)
 
 
 def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
@@ -392,9 +405,10 @@ def queue_settings(settings: bytes) -> QueueSettings:
     declared = effective_config(config)
     if not declared.priority_max:
         values["high_priority_from"] = declared.high_priority_from
+    # A very large delivery limit is stored only among the arguments of the declaration.
     limit = wide_delivery_limit(declared)
     if limit and not pb.SubscriptionConfig.FromString(settings).HasField("failed_attempts_max"):
-        values["failed_attempts_max"] = limit + 1
+        values["failed_attempts_max"] = limit + 1  # The limit counts only redeliveries.
     values["is_quorum"] = config.declared.shows_delivery_count
     parsed = QueueSettings(**values, rules=rules_of(declared), is_declared=True)
     return with_ack_timeout(parsed, declared.ack_timeout_ms)

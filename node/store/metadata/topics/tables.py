@@ -3,6 +3,9 @@
 A dedicated topic has Raft groups of its own, and its rows are in memory. A shared topic is an
 instance within a shared group, and its rows are pages on disk. A hidden topic is being restored.
 An object is a named value of some kind, such as a policy or a named queue.
+
+A topic *moves* when it leaves its shared group for a group of its own. Until the move ends, its
+`founders` are the replicas that copy the instance.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from node.store.metadata.topics.model import (
     namespace_of,
 )
 
-_SHARED_PARTS = Subscription, StoredObject, IdleMark
+_SHARED_PARTS = Subscription, StoredObject, IdleMark  # the rows stored with a shared topic's own
 
 
 class _TopicTable(Table[Topic]):
@@ -145,8 +148,8 @@ class TopicTables(Tables):
         self.changed_shared: Mapping[int, Topic] = {}
         # The catalog version and the topic number of the last notice, and of the last shared topic
         # created. An equal version means that it happened within the current command.
-        self._noticed: tuple[int, int] = (-1, 0)
-        self._created: tuple[int, int] = (-1, 0)
+        self._last_notice: tuple[int, int] = (-1, 0)
+        self._last_creation: tuple[int, int] = (-1, 0)
 
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         self._objects = _ObjectTable()
@@ -188,6 +191,7 @@ class TopicTables(Tables):
                 self.policy_results.pop(row.subscription_id, None)
 
     def _shared_released(self, shared: SharedTopic) -> None:
+        """Forgets the policy results of a shared topic that has changed or left the cache."""
         self.policy_results.pop(shared.topic.topic_id, None)
         for row in shared.subscriptions.values():
             self.policy_results.pop(row.subscription_id, None)
@@ -201,6 +205,7 @@ class TopicTables(Tables):
         return []
 
     def put(self, row: object) -> None:
+        """Stores a row in the pages of its shared topic if it has one, and otherwise in memory."""
         self.note_change(row)
         if isinstance(row, StoredObject) and row.kind == QUEUE_KIND:
             old = self.objects.get((row.kind, row.name))
@@ -208,10 +213,11 @@ class TopicTables(Tables):
                 # The queue moves to other storage. A subclass's `drop` would delete its bindings.
                 TopicTables.drop(self, old)
         if isinstance(row, Topic) and row.is_shared:
-            self._shared_stored(row, self.shared.put_topic(row))
+            replaced = self.shared.put_topic(row)
+            self._add_notice_if_needed(row, old=replaced)
         elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
             if not self._replaces_session(shared, row):
-                self._shared_stored(shared.topic, shared.topic)
+                self._add_notice_if_needed(shared.topic, old=shared.topic)
             self.shared.put(shared, row)
             self.changed = True
         else:
@@ -221,10 +227,10 @@ class TopicTables(Tables):
         self.note_change(row)
         if isinstance(row, Topic) and (shared := self.shared.numbered(row.number)) is not None:
             self.shared.drop_topic(shared)
-            self._shared_changed(row)
+            self._add_notice_once(row)
         elif isinstance(row, _SHARED_PARTS) and (shared := self._shared_topic_of(row)) is not None:
             self.shared.drop(shared, row)
-            self._shared_changed(shared.topic)
+            self._add_notice_once(shared.topic)
         else:
             super().drop(row)
             if isinstance(row, Topic) and row.founders:  # Its instance still exists.
@@ -239,7 +245,7 @@ class TopicTables(Tables):
         for row in parts:
             self.shared.drop(shared, row)
         self.shared.drop_topic(shared)
-        self._shared_changed(topic)
+        self._add_notice_once(topic)
         for moved in (topic, *parts):
             self.put(moved)
 
@@ -250,7 +256,7 @@ class TopicTables(Tables):
     def is_pinned(self, group: CatalogGroup) -> bool:
         """Returns whether a shared group's replicas must stay, because a moving topic is copied
         from them."""
-        if (pool := self.shared_groups()) is None or group.owner != pool.number:
+        if (shared_groups := self.shared_groups()) is None or group.owner != shared_groups.number:
             return False
         slots = (slot_of_instance(topic.group_ids[0]) for topic in self.moving_topics())
         return group.partition in slots
@@ -275,7 +281,7 @@ class TopicTables(Tables):
         is_enabled = self.counters.machine_version >= features.PARKED_CREATIONS
         return is_enabled and f"/{SESSION_QUEUE_PREFIX}" in row.name
 
-    def _shared_stored(self, topic: Topic, old: Topic | None) -> None:
+    def _add_notice_if_needed(self, topic: Topic, old: Topic | None) -> None:
         """Adds a notice, if one is needed, after a row of a shared topic was stored.
 
         `old` is the topic's previous row, or None for a new topic, which alone gives its leader no
@@ -283,18 +289,18 @@ class TopicTables(Tables):
         """
         self.changed = True
         if self.counters.machine_version < features.PARKED_CREATIONS:
-            self._shared_changed(topic)
+            self._add_notice_once(topic)
         elif old is None:
-            self._created = self.version, topic.number
+            self._last_creation = self.version, topic.number
         elif not (topic.is_hidden or topic.mirror):
-            is_new = old.is_hidden or self._created == (self.version, topic.number)
-            self._shared_changed(topic, is_new=is_new)
+            is_new = old.is_hidden or self._last_creation == (self.version, topic.number)
+            self._add_notice_once(topic, is_new=is_new)
 
-    def _shared_changed(self, topic: Topic, *, is_new: bool = False) -> None:
+    def _add_notice_once(self, topic: Topic, *, is_new: bool = False) -> None:
         """Adds one notice for consecutive changes of a topic within a command."""
         self.changed = True
-        if self._noticed != (self.version, topic.number):
-            self._noticed = self.version, topic.number
+        if self._last_notice != (self.version, topic.number):
+            self._last_notice = self.version, topic.number
             self.shared.add_notice(topic, is_new=is_new)
 
     def take_changes(self) -> Changes | None:
@@ -310,9 +316,13 @@ class TopicTables(Tables):
         its shared group, or 0 if this node has not learned of that yet."""
         if group_id < FIRST_INSTANCE_ID or group_id in self._groups.rows:
             return group_id
-        pool = self._topics.by_name.get(SHARED_TOPIC)
+        shared_groups = self._topics.by_name.get(SHARED_TOPIC)
         slot = slot_of_instance(group_id)
-        return pool.group_ids[slot] if pool is not None and slot < pool.partitions else 0
+        return (
+            shared_groups.group_ids[slot]
+            if shared_groups is not None and slot < shared_groups.partitions
+            else 0
+        )
 
     def host_group(self, group_id: int) -> CatalogGroup | None:
         """Returns the row of the group that `host_of` names, unless the partition is deleted."""
@@ -348,12 +358,11 @@ class TopicTables(Tables):
         return self._topics.by_name.get(name)
 
     def sorted_names(self) -> list[str]:
-        """Returns the names of the visible topics and of their queues. The list is shared."""
+        """Returns the names of the visible topics and of their queues. Do not change the list."""
         if self._topics.sorted_names is None:
             names = {topic.name for topic in self.topics()}
-            self._topics.sorted_names = sorted(
-                names.union(o.name for o in self.objects_of(QUEUE_KIND))
-            )
+            names.update(queue.name for queue in self.objects_of(QUEUE_KIND))
+            self._topics.sorted_names = sorted(names)
         return self._topics.sorted_names
 
     def internal_topic(self, name: str) -> Topic | None:
@@ -524,9 +533,8 @@ class TopicTables(Tables):
 
     @property
     def topic_count(self) -> int:
-        return len(self._topics.rows) - sum(
-            name in self._topics.by_name for name in INTERNAL_TOPICS
-        )
+        internal_count = sum(name in self._topics.by_name for name in INTERNAL_TOPICS)
+        return len(self._topics.rows) - internal_count
 
     @property
     def subscription_count(self) -> int:
