@@ -46,9 +46,12 @@ _GAP_OFFSETS_MAX = 1 << 31
 
 @dataclass(slots=True)
 class Capture:
-    """Holds a partition as it was at one applied index."""
+    """Holds a partition as it was at one applied index.
 
-    used_at: float = 0.0
+    It can be read once `task` is None, unless it has a `failure`. Closing it also sets a failure.
+    """
+
+    used_at: float = 0.0  # in the loop's time
     prefix: bytes = b""  # of the record index in the snapshots
     task: asyncio.Task[None] | None = None  # while the capture is being taken
     failure: RequestRefused | None = None
@@ -67,21 +70,21 @@ class Capture:
         a snapshot of its own, because a trim may be applied before the checkpoint is complete.
         """
         group = local.raft
-        index = -1
+        frozen_index = -1
 
         def freeze() -> None:
             nonlocal index
-            index = group.applied_index
+            frozen_index = group.applied_index
             if group is not local.group or isinstance(local.store, SharedStore):
                 # A backup needs many checkpoints of a shared group. Requested ones keep its log.
-                group.snapshots.is_checkpoint_requested |= group.checkpoint_index != index
+                group.snapshots.is_checkpoint_requested |= group.checkpoint_index != frozen_index
             if self.failure is None:  # The checkpoint outlives a capture that has been closed.
                 self.records = cluster.platform.engine.snapshot()
                 describe(self.records)
 
         await local.group.read_index()
         await cluster.checkpoint(group, freeze)
-        if local.group.failure is not None or group.checkpoint_index != index:
+        if local.group.failure is not None or group.checkpoint_index != frozen_index:
             return False
         self.checkpoint = cluster.platform.engine.snapshot()
         return True
@@ -243,6 +246,7 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
 
 
 def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Groups (name, data) pairs into pieces, by the rules at `_PIECE_BYTES`."""
     piece: list[tuple[bytes, bytes]] = []
     size = 0
     for name, data in segments:
@@ -263,7 +267,11 @@ def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[byte
 
 class StoredInstances:
     """Reads the instances of a shared group from the snapshot of a checkpoint, without loading
-    them. Its methods raise CorruptRow."""
+    them. Its methods raise CorruptRow.
+
+    An *instance* is one topic's partition in the group, and has the topic's number. Each segment of
+    its state is either inline in its *head*, or in a separate page of the checkpoint.
+    """
 
     def __init__(self, local: LocalReplica, checkpoints: CheckpointStore, snapshot: EngineSnapshot):
         self._log = local.log
@@ -285,9 +293,9 @@ class StoredInstances:
         else:
             inline = dict(zip(head.names, head.segments, strict=True))
         if names is None:
-            names = sorted(
-                [n for n in inline if inline[n]] + list(head.paged_names if head else ())
-            )
+            inline_names = [name for name, segment in inline.items() if segment]
+            paged_names = list(head.paged_names if head else ())
+            names = sorted(inline_names + paged_names)
         for name in names:
             if (data := inline.get(name) or self._page(segment_name(number, name))) is None:
                 raise CorruptRow(f"instance {number} lacks its segment {name!r}")

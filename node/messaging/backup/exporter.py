@@ -3,6 +3,8 @@
 Each partition is read from a *capture*, a snapshot on its leader (captures.py). Dead letters and
 transactions span partitions. To get a consistent set of captures, a backup can therefore *hold*
 (delay) the dead letters, here "letters", and the commits.
+
+Without a capture id, a request reads the live partition, and `snapshot` is None.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ from node.v1 import backup_pb2 as pb
 from node.v1.schedules_pb2 import StoredSchedule
 
 LETTER_HOLD_S = 30.0
-_SLICE_BATCHES = 100
+_SLICE_BATCHES = 100  # read in one turn of the event loop
 _CATALOG_PAGE_ROWS = 500
 _OFFSETS_MAX = 256
 
@@ -104,6 +106,8 @@ class BackupExporter:
     async def export_catalog(
         self, request: pb.ExportCatalogRequest, call: Call
     ) -> pb.ExportCatalogResponse:
+        """Returns one page of a table, in the order of row numbers. `next_after` is 0 in the last
+        page. A caller that `omits_shared` topics gets them from `SharedExporter`."""
         if request.table not in kinds.BY_TABLE:
             raise bad_request("table", f"must be one of {', '.join(kinds.BY_TABLE)}")
         await self._access.current(Deadline.of(call))
@@ -179,7 +183,8 @@ class BackupExporter:
         async def look_up(key: str) -> tuple[str, bool | None]:
             return key, await outcome_of(self._transactions, key, deadline, aborts=False)
 
-        is_committed = dict(await ask_each(list({key: None for _, key in sessions}), look_up))
+        distinct_keys = list({key: None for _, key in sessions})
+        is_committed = dict(await ask_each(distinct_keys, look_up))
         for row, key in sessions:
             if is_committed[key]:
                 stored = StoredSchedule.FromString(row.value)
@@ -277,18 +282,21 @@ class BackupExporter:
             return 0 if row is None else row.append_time_ms
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
+        """Returns the values by which a backup notices new dead letters and transactions."""
         if self._access.catalog.counters.machine_version >= features.ROUTED_LETTERS:
             # A new partition begins at an old version, at which backups must watch its letters.
             await self._router.ensure_machine_version(local, features.ROUTED_LETTERS)
         await local.group.read_index()
         machine = local.store.machine
         version = machine.machine_version
+        numbers_letters = version >= features.ROUTED_LETTERS and not any(
+            machine.origins.unnumbered(version, queue) for queue in machine.queues
+        )
         return pb.InspectPartitionResponse(
             letters_digest=letters_digest(machine),
             letters_end=min(machine.letters_end, machine.visible_end),
             last_transaction=last_transaction(machine),
-            numbers_letters=version >= features.ROUTED_LETTERS
-            and not any(machine.origins.unnumbered(version, queue) for queue in machine.queues),
+            numbers_letters=numbers_letters,
         )
 
     @contextmanager

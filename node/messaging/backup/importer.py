@@ -91,6 +91,7 @@ class BackupImporter:
     async def import_catalog(
         self, request: pb.ImportCatalogRequest, call: Call
     ) -> pb.ImportCatalogResponse:
+        """Imports the rows other than topics, and reports those that existed before the restore."""
         deadline = Deadline.of(call)
         rows = parsed(pb.BackupCatalog, request.rows, "rows")
         tables: list[Sized] = [rows.producers, rows.users, rows.tokens, rows.acls, rows.quotas]
@@ -225,6 +226,7 @@ class BackupImporter:
     async def begin_shared_restore(
         self, request: pb.BeginSharedRestoreRequest, call: Call
     ) -> pb.BeginSharedRestoreResponse:
+        """Creates many hidden shared topics with one command, and returns their new ids."""
         deadline = Deadline.of(call)
         backup_id = _checked_backup_id(request.backup_id)
         rows = parsed(pb.BackupCatalog, request.rows, "rows")
@@ -288,6 +290,8 @@ class BackupImporter:
     async def import_instances(
         self, request: pb.ImportInstancesRequest, call: Call
     ) -> pb.ImportInstancesResponse:
+        """Passes the data of shared topics to the leaders of their Raft groups, their hosts. An
+        instance that has only its number asks whether it is complete."""
         deadline = Deadline.of(call)
         _check_count("topics", len(request.instances), TOPICS_MAX)
         await self._access.current(deadline)
