@@ -2,6 +2,10 @@
 
 Every change of a mirror's settings or phase gives it a new revision. A *run* is the work for one
 revision, and is cancelled by the next.
+
+A driver stores its own *position*, opaque bytes, with the catalog rows that it copies, so that the
+next run can continue there. `is_draining` means that a planned promotion is copying the rest, while
+a *drain* (`config.drain`) is a mirror that removes the messages from its source.
 """
 
 from __future__ import annotations
@@ -67,7 +71,8 @@ class RateLimits:
         node_id = next(one.node_id for one in members if context.router.reaches(one.node_id))
         request = own.SpendRequest(mirror=mirror, size=size, bytes_per_s=bytes_per_s)
         response = await context.cluster.calls.try_ask(node_id, _SPEND, request, _ASK_TIMEOUT_S)
-        await asyncio.sleep((response or await self._book(request)).wait_s)
+        response = response or await self._book(request)  # Without an answer, it counts locally.
+        await asyncio.sleep(response.wait_s)
 
     async def _book(self, request: own.SpendRequest) -> own.SpendResponse:
         """Reserves the time that the bytes take at the rate, and returns the wait for its start."""
@@ -137,7 +142,7 @@ class MirrorTools:
         writer = MirrorWriter(self.context, row, local)
         if request.commands:
             writer.check_room(local)
-        else:
+        else:  # The caller only wants the current offsets.
             await local.group.read_index()
         for data in request.commands:
             await writer.send(local, data)
@@ -283,6 +288,8 @@ class MirrorRun:
     async def _submit_rows(
         self, page: _Page, position: bytes | None, next_producer_id: int
     ) -> None:
+        """Submits one command, with replicas for the topics that it may create. A `position` of
+        None keeps the stored one."""
         cluster = self.context.cluster
         catalog = self.context.catalog
         row = self.current

@@ -2,6 +2,12 @@
 
 The requests only change a mirror's row in the catalog, on which coordinator.py then acts. A row has
 a `peer_cluster_id` if the other side is a quorumq cluster.
+
+A *promotion* ends the copying and makes the copies writable. A planned one begins in the phase
+DRAINING, which copies the rest, and a forced one in HALTING. Despite the name, `config.drain` is
+another matter: such a mirror, a *drain*, removes the messages from the queues of its source.
+A *conflict* is a local row that is in the way of a copy. A replaced topic is *set aside*, which
+keeps it in SET_ASIDE_NAMESPACE until it expires.
 """
 
 from __future__ import annotations
@@ -96,6 +102,7 @@ class MirrorService:
         return new_driver()
 
     async def create(self, request: pb.CreateMirrorRequest, call: Call) -> pb.CreateMirrorResponse:
+        """Checks the source and stores the mirror. A dry run returns the plan instead."""
         deadline = Deadline.of(call)
         driver = self._driver(request.config)
         _check_creation(request)
@@ -189,8 +196,9 @@ class MirrorService:
             new = replace(new, config=config.SerializeToString(deterministic=True))
         if request.HasField("secrets"):
             _check_size(request)
-            check = SourceSecurity if row.peer_cluster_id else tls_context
-            check(config, request.secrets)
+            # Both raise RequestRefused for secrets that cannot be used.
+            check_secrets = SourceSecurity if row.peer_cluster_id else tls_context
+            check_secrets(config, request.secrets)
             new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
         is_resumed = request.HasField("paused") and not request.paused
         if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.
@@ -216,10 +224,10 @@ class MirrorService:
         row = await self._current(request.name, call)
         if row.phase in (*OUTGOING_PHASES, MirrorPhase.DELETING):
             _require_following(row)  # This raises the error for the phase.
-        is_begun = row.phase is MirrorPhase.DRAINING and not request.force
-        if row.phase in FOLLOWING_PHASES and not is_begun:
+        is_repeat = row.phase is MirrorPhase.DRAINING and not request.force
+        if row.phase in FOLLOWING_PHASES and not is_repeat:
             await self._begin_promotion(row, request, call)
-        elif is_begun and request.allow_data_loss and pb.MirrorConfig.FromString(row.config).drain:
+        elif is_repeat and request.allow_data_loss and pb.MirrorConfig.FromString(row.config).drain:
             report = pb.MirrorPromotion.FromString(row.promotion)
             if not report.allow_data_loss:  # The end of the drain asks for it.
                 report.allow_data_loss = True

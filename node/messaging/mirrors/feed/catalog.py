@@ -44,8 +44,13 @@ _RESPONSE_BYTES = 2 << 20  # A response ends with the row that takes it beyond t
 _WAIT_S_MAX = 30.0
 # The listing has the topics with their rows, and then the other tables.
 _TABLES = [kind.row_type for kind in kinds.KINDS if kind is not kinds.SUBSCRIPTION]
-# The fields of ScanPosition: table, row number, part, and the number within that part. Table 0 has
-# the topics, whose parts are the topic itself (0), its subscriptions (1) and its objects (2).
+_TOPIC_TABLE = 0
+# The parts of a topic, in the order of the listing.
+_TOPIC_PART = 0
+_SUBSCRIPTIONS_PART = 1
+_OBJECTS_PART = 2
+# The fields of ScanPosition: table, row number, part, and the number within that part. Only topics
+# have parts, so the last two are 0 in the other tables.
 _Position = tuple[int, int, int, int]
 
 
@@ -89,7 +94,7 @@ class CatalogFeed:
             text = f"the address leads to cluster {own_id}, which is not the source"
             raise RequestRefused("OPERATION_CONFLICT", text)
         if (row := self._outgoing_after(request)) is not None:
-            if row.number:
+            if row.number:  # Only a stored mirror has a number.
                 await self._context.change(row)
             else:
                 await self._context.access.submit(lambda: self._creation(row), Done, deadline)
@@ -161,6 +166,7 @@ class CatalogFeed:
     async def _add_changed(
         self, after: int, rows: SelectedRows, response: pb.ReadCatalogResponse
     ) -> None:
+        """Adds the rows that have changed after the catalog's change number `after`."""
         if (changed := self._catalog.changed_keys(after, KEYS_MAX)) is None:
             response.lacks_changes = True
             return
@@ -171,6 +177,7 @@ class CatalogFeed:
     async def _add_listed(
         self, at: pb.ScanPosition, rows: SelectedRows, response: pb.ReadCatalogResponse
     ) -> None:
+        """Adds the next rows of the listing, and sets `scan_after` unless they are its last."""
         scanned = list(islice(self._scan((at.table, at.number, at.part, at.part_number)), KEYS_MAX))
         listed = filter(None, (keys.key_of(row) for _, row in scanned))
         count = await rows.add_some(listed, reports_absence=False)
@@ -183,7 +190,7 @@ class CatalogFeed:
         """Yields the rows of the listing after a position, at least enough for one response."""
         catalog = self._catalog
         after_table, after_number, _, _ = after
-        if after_table == 0:
+        if after_table == _TOPIC_TABLE:
             first = max(0, after_number - 1)  # The last topic may have further rows.
             dedicated = (topic.number for topic in catalog.topics() if topic.number > first)
             shared = list(islice(catalog.shared.numbers(first), KEYS_MAX + 1))
@@ -197,11 +204,11 @@ class CatalogFeed:
 
     def _topic_rows(self, topic: Topic) -> Iterator[tuple[_Position, object]]:
         catalog = self._catalog
-        yield (0, topic.number, 0, 0), topic
+        yield (_TOPIC_TABLE, topic.number, _TOPIC_PART, 0), topic
         for row in sorted(catalog.subscriptions_of(topic.number), key=lambda row: row.number):
-            yield (0, topic.number, 1, row.number), row
+            yield (_TOPIC_TABLE, topic.number, _SUBSCRIPTIONS_PART, row.number), row
         for stored in catalog.objects_of_topic(topic.topic_id):
-            yield (0, topic.number, 2, stored.number), stored
+            yield (_TOPIC_TABLE, topic.number, _OBJECTS_PART, stored.number), stored
 
 
 class SelectedRows:
@@ -236,7 +243,8 @@ class SelectedRows:
                 self.add(key, reports_absence=True)
             except (ValueError, TypeError, AttributeError) as error:
                 raise bad_request("keys", f"{key[:100]!r} is not a key: {error}") from None
-            if self._size > size_before >= _RESPONSE_BYTES:
+            was_full = size_before >= _RESPONSE_BYTES
+            if was_full and self._size > size_before:  # An absence adds nothing to the size.
                 for omitted in self._response.rows[rows_before:]:
                     del self._added[omitted.key]
                 del self._response.rows[rows_before:]
@@ -244,6 +252,7 @@ class SelectedRows:
                 await asyncio.sleep(0)
 
     def add(self, key: str, *, reports_absence: bool) -> None:
+        """Adds the row of a key. A row that is not to be copied counts as absent."""
         row = keys.find(self._catalog, keys.parts_of(key))
         if keys.key_of(row) == key and self._add_row(row):
             return

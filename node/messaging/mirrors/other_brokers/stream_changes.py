@@ -37,6 +37,7 @@ _CONSUMERS_MAX = 500
 # The estimated costs of finding an id with and without reading the index.
 _SEARCH_US = 200
 _STEP_US = 20
+_BEYOND_ALL_OFFSETS = 1 << 62
 _UNCHANGED = pb.CopiedStream.OUTCOME_UNSPECIFIED
 _CHANGED = pb.CopiedStream.OUTCOME_CHANGED
 # One command may not hold the whole difference, so the driver sends the same part again.
@@ -118,16 +119,17 @@ async def _compare_entries(store: PartitionStore, entries: pb.SourceEntries) -> 
 
 
 async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[int]:
-    """Returns the bounds of the first ranges of offsets whose entries the source has deleted."""
+    """Returns the first ranges of offsets whose entries the source has deleted, as many as fit in
+    one command. The list is flat: first offset, end offset, first offset, and so on."""
     machine = store.machine
     source_ids = set(unpack_ids(source.ids))
     pace = WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
     end = index.offset_after(store, unpack_id(source.last_id))
     removed = list[int]()
-    room = deleted_at_once(len(machine.queues))
+    deletions_left = deleted_at_once(len(machine.queues))
     fetcher = Fetcher()
-    while room:
+    while deletions_left:
         offset = machine.live_offset(offset)
         if offset >= end:
             break
@@ -135,8 +137,8 @@ async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[i
             break
         ids = index.row_ids(store, row)
         for candidate in index.live_offsets(machine, row, offset, end):
-            if room and ids[candidate - row.base_offset] not in source_ids:
-                room -= 1
+            if deletions_left and ids[candidate - row.base_offset] not in source_ids:
+                deletions_left -= 1
                 if removed and removed[-1] == candidate:
                     removed[-1] += 1
                 else:
@@ -153,22 +155,22 @@ async def _group_change(
 ) -> tuple[pb.GroupCopy | None, pb.CopiedStream.Outcome]:
     """Compares one page of a group's pending entries and, with the last page, its position and
     consumers. The change is None if they are equal. Raises _Diverged."""
-    wanted = source.group
+    source_group = source.group
     queue = store.machine.queues.get(source.group.subscription_id)
     if queue is None or queue.group is None:  # The first command only creates the group.
-        change = pb.GroupCopy(subscription_id=wanted.subscription_id)
+        change = pb.GroupCopy(subscription_id=source_group.subscription_id)
         return change, _PARTIAL
     group = queue.group
     change = pb.GroupCopy(
-        subscription_id=wanted.subscription_id,
+        subscription_id=source_group.subscription_id,
         last_id=pack_id(group.last_id or 0),
         entries_read=group.entries_read,
         position=queue.cursor,
     )
-    rows = {unpack_id(one.id): one for one in wanted.pending}
+    source_pending = {unpack_id(one.id): one for one in source_group.pending}
     still_pending = dict[int, Pending]()
     for entry in group.pending.scan(unpack_id(source.first_id), unpack_id(source.last_id)):
-        if entry.id in rows:
+        if entry.id in source_pending:
             still_pending[entry.id] = entry
         elif len(change.settled_offsets) < _SETTLED_MAX:
             change.settled_offsets.append(entry.offset)
@@ -177,10 +179,10 @@ async def _group_change(
     await _add_pending(store, group, source, still_pending, change)
     has_changed = bool(change.settled_offsets or change.pending)
     if source.is_last_page:
-        has_changed |= _set_position(store, group, queue.cursor, wanted, change)
+        has_changed |= _set_position(store, group, queue.cursor, source_group, change)
         has_changed |= _add_consumers(group, source, change)
         # A deleted consumer goes once the entries that it had are settled or have moved.
-        has_deletions_left = has_changed and any(_deleted_consumers(group, wanted))
+        has_deletions_left = has_changed and any(_deleted_consumers(group, source_group))
         if has_deletions_left or len(change.consumers) == _CONSUMERS_MAX:
             return change, _PARTIAL
     if has_changed:
@@ -192,16 +194,20 @@ def _set_position(
     store: PartitionStore,
     group: StreamGroup,
     cursor: int,
-    wanted: pb.GroupCopy,
+    source_group: pb.GroupCopy,
     change: pb.GroupCopy,
 ) -> bool:
     """Puts the source group's read position into `change`, and returns whether it has moved."""
-    position = index.offset_after(store, unpack_id(wanted.last_id))
-    read = wanted.entries_read if wanted.HasField("entries_read") else None
-    has_moved = (change.last_id, group.entries_read, cursor) != (wanted.last_id, read, position)
-    change.MergeFrom(pb.GroupCopy(last_id=wanted.last_id, entries_read=read))
+    position = index.offset_after(store, unpack_id(source_group.last_id))
+    entries_read = source_group.entries_read if source_group.HasField("entries_read") else None
+    has_moved = (change.last_id, group.entries_read, cursor) != (
+        source_group.last_id,
+        entries_read,
+        position,
+    )
+    change.MergeFrom(pb.GroupCopy(last_id=source_group.last_id, entries_read=entries_read))
     change.position = position
-    if read is None:
+    if entries_read is None:
         change.ClearField("entries_read")
     return has_moved
 
@@ -222,7 +228,7 @@ async def _add_pending(
     search = _RisingSearch(store)
     pace = WorkPace()
     settled = set(change.settled_offsets)
-    previous = _offset_before(group, unpack_id(source.first_id))
+    previous_offset = _offset_before(group, unpack_id(source.first_id))
     fetcher = Fetcher()
     for row in source.group.pending:
         entry_id = unpack_id(row.id)
@@ -234,11 +240,17 @@ async def _add_pending(
             offset, is_stored = await fetcher.read(search.offset_from, entry_id)
             if not is_stored:
                 end = offset
-                live = index.last_live_offset(store.machine, offset)
-                offset = max(previous, -1 if live is None else live) + 1
+                previous_live_offset = index.last_live_offset(store.machine, offset)
+                offset = (
+                    max(
+                        previous_offset,
+                        -1 if previous_live_offset is None else previous_live_offset,
+                    )
+                    + 1
+                )
                 if offset >= end or (group.pending.at_offset(offset) and offset not in settled):
                     raise _Diverged(f"the deleted entry {id_text(entry_id)} has become pending")
-        previous = offset
+        previous_offset = offset
         if entry is None or not _is_same_delivery(group, entry, row, source.tolerance_ms):
             change.pending.append(row)
             change.pending[-1].offset = offset
@@ -273,10 +285,10 @@ class _RisingSearch:
 def _offset_before(group: StreamGroup, entry_id: int) -> int:
     """Returns the offset of the last pending entry with a lower id, or -1."""
     following = next(group.pending.scan(entry_id), None)
-    end = 1 << 62 if following is None else following.offset
+    end = _BEYOND_ALL_OFFSETS if following is None else following.offset
     for chunk in reversed(group.pending.chunks(0, end)):
         if bits := chunk.between(0, end):
-            return chunk.base + bits.bit_length() - 1
+            return chunk.base + bits.bit_length() - 1  # the offset of the highest bit
     return -1
 
 
@@ -294,12 +306,11 @@ def _is_same_delivery(
 def _add_consumers(group: StreamGroup, source: pb.SourceGroup, change: pb.GroupCopy) -> bool:
     """Adds the changed and deleted consumers. Returns whether more has changed than the times of
     reads that found nothing."""
-    busy = group.pending.by_consumer
+    with_pending = group.pending.by_consumer
     has_changed = False
-    deleted = (
-        one.name for one in _deleted_consumers(group, source.group) if one.number not in busy
-    )
-    change.removed_consumers.extend(islice(deleted, _CONSUMERS_MAX))
+    deleted = _deleted_consumers(group, source.group)
+    removable = (consumer.name for consumer in deleted if consumer.number not in with_pending)
+    change.removed_consumers.extend(islice(removable, _CONSUMERS_MAX))
     for theirs in source.group.consumers:
         ours = group.consumers.get(theirs.name)
         if ours is None or abs(ours.active_at_ms - theirs.active_at_ms) > source.tolerance_ms:

@@ -3,6 +3,10 @@
 The driver copies only the catalog; the leader of each partition follows its own log. It *attaches*
 to the source, which registers the mirror there. In a planned promotion, the attachment also makes
 the source *hand over*: the copied topics become read-only there.
+
+An *older* source has no feed of changes, so its exported catalog is polled. A *leftover* is a local
+row that the source lacks, which failback/replacement.py finds in a *survey*. A mirror
+`is_replacing` if the operator has allowed it to replace leftovers and conflicting topics.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ _WAIT_MS = 5_000  # how long the source may hold a read of its catalog while not
 _LIFT_RETRY_S = 5.0
 _PROBE_TIMEOUT_S = 2.0
 _OUTDATED = "the standby has changed"  # in the refusal of an attachment with an older revision
+# The key of a topic with an empty id, without the characters that enclose the id and end the key.
 _TOPIC_KEY_PREFIX = keys.key(keys.TOPIC, "")[:-3]
 
 
@@ -73,6 +78,7 @@ class StandbyDriver:
             return await _stored_id(link, await _identified(run, link))
 
     async def plan(self, run: MirrorRun) -> AsyncGenerator[MirrorPlanItem, None]:
+        """Yields the source's rows with their conflicts, and then the leftovers."""
         catalog = run.context.catalog
         listed = dict[str, Any]()
         conflicting_ids = set[str]()
@@ -117,6 +123,7 @@ class StandbyDriver:
     async def _add_own_records(
         self, run: MirrorRun, link: SourceLink, items: dict[str, MirrorPlanItem]
     ) -> None:
+        """Adds to each item, given by local topic id, which records only this cluster has."""
         names = {topic_id: item.name for topic_id, item in items.items()}
         texts = await self._extents.own_records(link, run.row.peer_cluster_id, names)
         for topic_id, text in texts.items():
@@ -166,7 +173,9 @@ class _CatalogCopier:
     """Copies the source's catalog for one run. Its methods raise SourceError and RequestRefused.
 
     It first lists all rows, and then asks for those that have changed. `_position` says how far it
-    has got, and is stored with the rows, so that another node can continue.
+    has got, and is stored with the rows, so that another node can continue. While it has
+    `scan_after`, the source's rows are being listed. After that, while it has `verified_key`, the
+    source is asked whether the rows that were copied earlier still exist.
     """
 
     def __init__(self, run: MirrorRun, link: SourceLink, extents: Extents) -> None:
@@ -296,16 +305,7 @@ class _CatalogCopier:
                 "a forced recovery of the source's controller may have lost topics or other changes"
             )
             raise SourceError(f"{text}; {_REMEDY}")
-        position.changes = response.changes
-        position.endpoints[:] = response.endpoints
-        if response.lacks_changes:
-            self._begin_listing()
-        elif request.HasField("scan_after"):
-            _copy_scan(response, position)
-        elif request.keys:
-            position.verified_key = request.keys[-1]
-        else:
-            position.ClearField("verified_key")
+        self._advance_position(request, response)
         is_listing = position.HasField("scan_after") or position.HasField("verified_key")
         run.whole.is_copying = is_listing or position.needs_survey or run.row.is_replacing
         if response.rows or position.SerializeToString() != run.current.position:
@@ -317,6 +317,21 @@ class _CatalogCopier:
         run.whole.problem = ""
         run.whole.behind_since_ms = (run.whole.behind_since_ms or asked_at_ms) if has_more else None
         return has_more
+
+    def _advance_position(
+        self, request: pb.ReadCatalogRequest, response: pb.ReadCatalogResponse
+    ) -> None:
+        position = self._position
+        position.changes = response.changes
+        position.endpoints[:] = response.endpoints
+        if response.lacks_changes:
+            self._begin_listing()
+        elif request.HasField("scan_after"):
+            _copy_scan(response, position)
+        elif request.keys:
+            position.verified_key = request.keys[-1]
+        else:
+            position.ClearField("verified_key")
 
     def _begin_listing(self) -> None:
         """Starts to list all rows. Those that were copied before are then verified, because the
@@ -343,16 +358,7 @@ class _CatalogCopier:
             current = await exported.read()
             if current is not last:
                 last = current
-                known = list[str]()
-                present = {one.key: one.row for one in last.rows}
-                while page := _next_keys(run, known[-1] if known else ""):
-                    known += page
-                    await asyncio.sleep(0)
-                rows = [MirroredRow(key=key) for key in known if key not in present]
-                changed = (one for one in last.rows if copied.get(one.key) != one.row)
-                rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
-                await run.copy_rows(_deleted_topics_first(rows), None, last.next_producer_id)
-                copied = present
+                copied = await self._copy_difference(current, copied)
             run.whole.problem = ""
             run.whole.behind_since_ms = asked_at_ms
             await self._end_round()
@@ -360,6 +366,23 @@ class _CatalogCopier:
                 return
             if (await _identified(run, self._link)).machine_version >= features.MIRRORS:
                 await _revise(run)
+
+    async def _copy_difference(
+        self, export: pb.ReadCatalogResponse, copied: dict[str, bytes]
+    ) -> dict[str, bytes]:
+        """Deletes the copies that an older source's export lacks, and applies its rows that differ
+        from `copied`. Returns its encoded rows by key, which are the next call's `copied`."""
+        run = self._run
+        local_keys = list[str]()
+        present = {row.key: row.row for row in export.rows}
+        while page := _next_keys(run, local_keys[-1] if local_keys else ""):
+            local_keys += page
+            await asyncio.sleep(0)
+        rows = [MirroredRow(key=key) for key in local_keys if key not in present]
+        changed = (row for row in export.rows if copied.get(row.key) != row.row)
+        rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
+        await run.copy_rows(_deleted_topics_first(rows), None, export.next_producer_id)
+        return present
 
     async def _drain(self, final_version: int) -> None:
         """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
@@ -452,12 +475,12 @@ def _has_lost_changes(position: pb.StandbyPosition, response: pb.ReadCatalogResp
 def _deleted_topics_first(rows: list[MirroredRow]) -> list[MirroredRow]:
     """Moves the deletions of topics to the front, so that a copy is set aside with its
     subscriptions. Earlier rows of such a topic are dropped, since they would bring it back."""
-    dropped = {
+    deletions = {
         row.key: row for row in rows if not row.row and row.key.startswith(_TOPIC_KEY_PREFIX)
     }
-    last = {row.key: row for row in rows if row.key in dropped}
-    first = [row for row in last.values() if not row.row]
-    return first + [row for row in rows if row.key not in last or last[row.key].row]
+    latest = {row.key: row for row in rows if row.key in deletions}
+    final_deletions = [row for row in latest.values() if not row.row]
+    return final_deletions + [row for row in rows if row.key not in latest or latest[row.key].row]
 
 
 def _next_keys(run: MirrorRun, after: str) -> list[str]:

@@ -6,6 +6,10 @@ forced recovery may have rewritten it. A follower that sees another lineage stop
 
 In a planned promotion the source *hands over*: its topics become read-only, and it marks the result
 with their last data as *final*.
+
+The methods named `_show_*` and `_note_*` keep the `Progress` up to date, from which the mirror's
+status and its promotion learn how far this log is. A *result* is the answer to a pull. Its
+`changes` counts the changes of the source's catalog, which the driver copies separately.
 """
 
 from __future__ import annotations
@@ -242,10 +246,14 @@ class Follower:
             self._show_complete(outdated_since_ms)
             progress.is_final |= result.is_final and self._unchecked_since_ms() is None
             if self._following.final_version and not (progress.is_final or result.entries):
-                is_late = self._context.now_ms() - self._began_at_ms > _ENDING_TIMEOUT_MS
-                if is_late and not result.is_final:
-                    progress.problem = "the source cannot end one of its open transactions"
-                await asyncio.sleep(RETRY_S)
+                await self._wait_for_final_result(result)
+
+    async def _wait_for_final_result(self, result: pb.Pulled) -> None:
+        """Pauses between the pulls of a hand-over, which the source answers at once."""
+        is_late = self._context.now_ms() - self._began_at_ms > _ENDING_TIMEOUT_MS
+        if is_late and not result.is_final:
+            self._progress.problem = "the source cannot end one of its open transactions"
+        await asyncio.sleep(RETRY_S)
 
     async def _repeat(
         self,
@@ -364,6 +372,7 @@ class PartitionFollower(Follower):
             pulled.cancel()
 
     async def _copy(self, writer: MirrorWriter, result: pb.Pulled) -> None:
+        """Copies a capture of the source's partition, and shows the shrinking lag meanwhile."""
         confirm = partial(self._confirm, result.lineage)
         copier = PartitionCopier(self._run, self._link, writer, self._host, result.lineage, confirm)
         progress = self._progress

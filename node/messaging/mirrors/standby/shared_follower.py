@@ -1,11 +1,15 @@
 """Repeats the log of a source's shared group in the shared group that this node leads.
 
+A *shared group* is one Raft group for many small topics, each of which is an *instance* in it.
+follower.py explains pulls and lineages. An entry without `data` cannot be repeated, so its instance
+is copied instead.
+
 Each instance counts its own commands, so a repeated entry is skipped and a missing one is noticed.
 The group itself stores only a *cursor*, its position in the source's log.
 
 A topic may have entries from before the cursor. Each new topic is therefore *checked* once, in the
 order of their numbers: if the source has counted more commands, the instance is copied. After a gap
-in the log, all topics are checked again.
+in the log, the cursor has `checks_all`, and all topics are checked again.
 """
 
 from __future__ import annotations
@@ -104,6 +108,7 @@ class SharedFollower(Follower):
             self._cursor = replace(self._cursor, index=result.index)
 
     def _has_applied(self, result: pb.Pulled) -> bool:
+        """Returns whether every entry of the result is applied here, or needs no applying."""
         for entry in result.entries:
             if (topic := self._context.catalog.copied_topic(self._mirror, entry.topic_id)) is None:
                 if entry.data and not self._has_changes(result.changes):
@@ -115,7 +120,7 @@ class SharedFollower(Follower):
     async def _follow(self, writer: MirrorWriter) -> None:
         at_once = True
         while True:
-            # The log has probably brought the first entries of these by the end of this round.
+            # Listed before the pull, which will probably bring the first entries of these topics.
             unchecked = self._unchecked(PROBED_MAX)
             request = self._request(at_once=at_once or self._cursor.checks_all or bool(unchecked))
             if (result := await self._pull_unless_added(request)) is None:
@@ -124,6 +129,7 @@ class SharedFollower(Follower):
             self._note_pulled(result)
             received_ms = self._context.now_ms()
             if result.lacks_entries or not request.HasField("after"):
+                # After a gap, or at the first pull, it continues where the source says.
                 cursor = replace(self._cursor, index=result.index, lineage=result.lineage)
                 await self._move_cursor(writer, replace(cursor, checked_topic=0, checks_all=True))
                 continue
@@ -167,7 +173,8 @@ class SharedFollower(Follower):
         self._cursor = cursor
         self._show_stored()
         is_near = cursor.index - stored.index < _CURSOR_ENTRIES
-        if not is_near or replace(cursor, index=stored.index) != stored:
+        has_other_changes = replace(cursor, index=stored.index) != stored
+        if not is_near or has_other_changes:
             until_ms = self._progress.complete_until_ms(self._context.now_ms())
             self._cursor = cursor = replace(cursor, complete_until_ms=until_ms)
             await writer.command(self._host, replace(cursor, stamp=self._store.stamp()))
@@ -210,6 +217,17 @@ class SharedFollower(Follower):
         if behind:
             await self._copy(result, behind)
             indexes |= await self._source_indexes(behind)
+        await self._repeat_entries(writer, result, topics, indexes)
+
+    async def _repeat_entries(
+        self,
+        writer: MirrorWriter,
+        result: pb.Pulled,
+        topics: Mapping[str, Topic],
+        indexes: Mapping[str, int],
+    ) -> None:
+        """Proposes the entries that the instances lack, in bulk where possible. `topics` has the
+        copies and `indexes` their `_source_index`, both by the source's topic id."""
         bulk = BulkWriter(self._context.router, writer, self._host)
         batches = result.batches[:]
         async for entry in PacedItems(result.entries, _ENTRIES_PER_STEP):
@@ -270,6 +288,8 @@ class SharedFollower(Follower):
         topics: dict[int, Topic],
         response: backup_pb2.ExportInstancesResponse,
     ) -> None:
+        """Copies the small instances from the response, and each large one from a capture."""
+
         async def copy(number: int, instance: backup_pb2.BackupInstance | None = None) -> None:
             topic = topics[number]
             local = self._local(topic, is_brief=True)
