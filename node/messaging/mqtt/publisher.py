@@ -75,6 +75,10 @@ class MqttPublisher(OrderedPublisher):
     """Decides who gets the messages of one sender. It checks no rights, and needs no closing.
 
     After a temporary failure it refuses all messages, which would overtake the repeated one.
+
+    A message passes three stages. It waits in `_unrouted` if its copies cannot be found at once.
+    `_hand_over` then has the copies stored. Finally, `_fan_out` takes it from `_storing`, which has
+    all published messages in order, and sends it to connected clients.
     """
 
     def __init__(
@@ -189,10 +193,10 @@ class MqttPublisher(OrderedPublisher):
         if self._held_bytes >= HELD_BYTES_MAX:
             return None
         try:
-            first = matcher.cached(namespace, message)
+            first_slice = matcher.cached(namespace, message)
             rest = None
-            if first is None:
-                first, rest = self._core.work.quickly(matcher.match(namespace, message))
+            if first_slice is None:
+                first_slice, rest = self._core.work.quickly(matcher.match(namespace, message))
             copies = (
                 topics.quickly(namespace, message, self._author, publication.dedup_id)
                 if topics
@@ -202,9 +206,10 @@ class MqttPublisher(OrderedPublisher):
             return None
         if rest is not None:
             return None
-        return copies if _fill(copies, first.copies(message, publication.dedup_id)) else None
+        return copies if _fill(copies, first_slice.copies(message, publication.dedup_id)) else None
 
     def _topics_of(self, message: MqttMessage) -> TopicCopies | None:
+        """Returns None unless the message needs a retained or a mapped copy."""
         topics = self._topics
         return topics if topics and topics.are_needed(self._namespace, message) else None
 
@@ -245,8 +250,8 @@ class MqttPublisher(OrderedPublisher):
             copies = await topics.resolve(
                 namespace, message, self._author, deadline, publication.dedup_id
             )
-        first, rest = await work.run(self._router.matcher.match(namespace, message))
-        variants = first.copies(message, publication.dedup_id)
+        first_slice, rest = await work.run(self._router.matcher.match(namespace, message))
+        variants = first_slice.copies(message, publication.dedup_id)
         if _fill(copies, variants) and rest is None:
             self._hand_over(publication, copies)
             return

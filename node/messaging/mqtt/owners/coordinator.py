@@ -7,6 +7,10 @@ claims under one *lease*, whose id is the field `tenure` in the protos.
 The claims of one client id form a queue. All but the last are told to end, and the last is granted
 when the others are released or their leases have ended. That follows from the rows alone, so a new
 leader continues where the old one stopped.
+
+`rows.put` logs a row in the background, and an empty value deletes it. `rows.then` runs a callback
+once the earlier changes are committed. The *duties* that follow the end of a connection are to
+publish its will and to close its session.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ _LEADER_LEASE_S = LEASE_S + 0.25
 _SLEEP_S_MAX = 60.0  # The wall clock may be stepped.
 _NOTICES_MAX = 2048
 _CLAIMS_PER_TURN = 100
+_END_NOTICE = 0  # In place of an epoch, it tells a claim's connection to end.
 
 
 @dataclass(slots=True, eq=False)
@@ -98,14 +103,13 @@ class CoordinatorTerm:
         self._leases: dict[int, _Lease] = {}
         self._claims_by_key: dict[str, list[_Claim]] = {}  # by key, in the order of their epochs
         self._delayed_wills: dict[int, _Claim] = {}  # by epoch
-        self._will_heap: list[
-            tuple[int, int]
-        ] = []  # a heap of times and epochs, some of them cancelled
+        # (due time, epoch) of delayed wills. Those that `_delayed_wills` lacks are cancelled.
+        self._will_heap: list[tuple[int, int]] = []
         self._orphans: list[_Claim] = []  # claims whose lease has ended
         self._large_bytes = 0
-        self._has_leases = asyncio.Event()
+        self._has_leases = asyncio.Event()  # The leases are loaded, but maybe not the claims.
         self._is_loaded = asyncio.Event()
-        self._has_work = asyncio.Event()
+        self._has_work = asyncio.Event()  # wakes `run`
 
     async def run(self) -> None:
         """Loads the rows, and then ends leases and delays until the term is over."""
@@ -214,6 +218,7 @@ class CoordinatorTerm:
         self._is_loaded.set()
 
     def _restore(self, key: str, epoch: int, row: pb.MqttClaimRow) -> None:
+        """Loads a row, and resumes any duty that an earlier leader has not finished."""
         if row.abandoned_epoch:
             self._start(self._close_session, key, epoch, row.abandoned_epoch)
             return
@@ -241,13 +246,11 @@ class CoordinatorTerm:
     def _end_predecessors(self, lease_id: int, row: pb.MqttTenureRow) -> None:
         """Ends a node's earlier leases once it uses a new one. The request that begins a lease
         does not prove that they are given up, because it may have been delayed."""
-        for other, lease in list(self._leases.items()):
-            is_same_node = (lease.row.node_id, lease.row.incarnation) == (
-                row.node_id,
-                row.incarnation,
-            )
-            if is_same_node and other < lease_id:
-                self._end_lease(other)
+        process = row.node_id, row.incarnation
+        for other_id, lease in list(self._leases.items()):
+            is_same_process = (lease.row.node_id, lease.row.incarnation) == process
+            if is_same_process and other_id < lease_id:
+                self._end_lease(other_id)
 
     def _end_lease(self, lease_id: int) -> None:
         lease = self._leases.pop(lease_id)
@@ -268,9 +271,13 @@ class CoordinatorTerm:
         # A claim behind another one was never granted, so it has no will. It must go first.
         orphans.sort(key=lambda claim: -claim.epoch)
         async for claim in PacedItems(orphans, _CLAIMS_PER_TURN):
-            if is_first := self._connected_claims(claim.key)[0] is claim:
+            is_first = self._connected_claims(claim.key)[0] is claim
+            if is_first:
                 self._abandon(claim)
             self._disconnect(claim, with_will=is_first)
+        self._end_will_delays()
+
+    def _end_will_delays(self) -> None:
         for _at in range(_CLAIMS_PER_TURN):
             if not self._will_heap or self._will_heap[0][0] > self._wall_ms():
                 break
@@ -356,7 +363,7 @@ class CoordinatorTerm:
         """Sends the notices that the rows of a client id call for."""
         claims = self._connected_claims(key)
         for claim in claims[:-1]:
-            self._notify(claim, 0)
+            self._notify(claim, _END_NOTICE)
         if len(claims) != 1:
             return
         last = claims[0]
@@ -370,14 +377,14 @@ class CoordinatorTerm:
             self._notify(last, last.epoch)
 
     def _notify(self, claim: _Claim, epoch: int) -> None:
-        """Grants the claim with this epoch, or tells its connection to end if the epoch is 0."""
+        """Grants the claim with this epoch, or ends it with `_END_NOTICE`."""
 
         def send(lease: _Lease) -> None:
             lease.notices.append(pb.MqttClaimNotice(serial=claim.serial, epoch=epoch))
             lease.has_news.set()
 
         # A claim that was told to end is not granted, even if its successor has given up.
-        if claim.told not in (0, epoch) and claim.lease_id in self._leases:
+        if claim.told not in (_END_NOTICE, epoch) and claim.lease_id in self._leases:
             claim.told = epoch
             self.rows.then(partial(send, self._leases[claim.lease_id]))
 

@@ -1,7 +1,8 @@
 """Holds this node's claims to the client ids of one coordinator partition, under one lease.
 
 A *claim* is one connection's exclusive right to an MQTT client id, which coordinator.py grants. The
-protos call the lease's id `tenure`.
+protos call the lease's id `tenure`. The answers to renewals carry *notices*, each of which grants a
+claim or says that a later claim has won.
 
 A node that cannot renew the lease in time closes those connections by itself. The coordinator waits
 a little longer before it gives their client ids to others.
@@ -47,6 +48,8 @@ class Loss(enum.Enum):
 
 
 class _State(enum.Enum):
+    """A claim passes through these in order, and may skip some."""
+
     UNSENT = enum.auto()
     WAITING = enum.auto()  # for the coordinator's grant
     HELD = enum.auto()
@@ -69,7 +72,7 @@ class Claim:
     """One connection's right to a client id. Each later claim has a higher `epoch`."""
 
     lease: NodeLease
-    serial: int
+    serial: int  # identifies the claim within its lease
     on_lost: Callable[[Loss], None]
     will_delay_ms: int
     epoch: int = 0
@@ -126,11 +129,12 @@ class NodeLease:
         self._valid_until = -math.inf
         self._used_at = self._loop.time()
         self._expiry_timer: asyncio.TimerHandle | None = None
-        self._has_begun = asyncio.Event()
+        self._has_begun = asyncio.Event()  # set by the first renewal, or by `end`
         self._serial = 0  # of the latest claim
         self._sequence = 0  # of the latest request with changes
         self._claims: dict[int, Claim] = {}  # by serial
         self._grants: dict[int, asyncio.Future[Exception | None]] = {}  # by serial
+        # The unsent claims and releases. They form a single queue, whose key is None.
         self._changes = Coalescer[None, pb.MqttClaimChange](tasks, "send claims", self._send)
         tasks.start(self._keep_renewing(), name="mqtt lease")
 
@@ -175,6 +179,7 @@ class NodeLease:
         return claim
 
     def forget(self, release: pb.MqttClaimChange, *, was_sent: bool) -> None:
+        """Drops a released claim, and tells the coordinator if it may know the claim."""
         del self._claims[release.serial]
         self._used_at = self._loop.time()
         if was_sent and not self.has_ended:
@@ -257,6 +262,7 @@ class NodeLease:
             claim._lose(Loss.TAKEN_OVER)
 
     def _answer(self, serial: int, error: Exception | None) -> None:
+        """Wakes the call of `claim` that waits for this serial, if there is one."""
         if (grant := self._grants.get(serial)) is not None and not grant.done():
             grant.set_result(error)
 

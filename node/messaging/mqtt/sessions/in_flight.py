@@ -5,6 +5,9 @@ session's partition *holds* a record that was reported as in flight, so that no 
 it. The next connection *inherits* the held records, and sends them again with the same packet ids.
 All changes reach the partition as reports of the `ProgressWriter`.
 
+A record's own packet id follows from its offset. If that id is in use, the record gets a *spare*
+one, which the partition must store before the message is sent.
+
 A *live* message is not stored, and goes only to connected clients. `CatchUp` keeps it from
 overtaking the backlog.
 """
@@ -38,6 +41,7 @@ from quorumq.v1.records_pb2 import Record
 IN_FLIGHT_MAX = 1_024
 SPARE_IDS = range(65_536 - IN_FLIGHT_MAX, 65_536)  # for records whose own packet id is in use
 _MESSAGES_PER_TURN = 256
+_NO_OFFSET = -1  # for a packet id that only awaits PUBCOMP, and whose record is settled
 
 
 class SessionReceiver(Protocol):
@@ -64,10 +68,10 @@ class _Step(Enum):
 
     INHERITED = auto()  # An earlier connection has sent it, and its record has yet to be read.
     HOLDING = auto()  # At QoS 2 or with a spare id, the session must hold the record first.
-    READY = auto()
-    SENT = auto()
+    READY = auto()  # It may be sent.
+    SENT = auto()  # It awaits PUBACK or PUBREC.
     RELEASING = auto()  # The PUBREC must be durable before the PUBREL is sent.
-    RELEASED = auto()
+    RELEASED = auto()  # It awaits PUBCOMP.
     DONE = auto()
 
 
@@ -96,16 +100,17 @@ class InFlightWindow:
     # Messages that are HOLDING or queued behind such a one, with their sizes in the feed.
     _waiting: deque[tuple[_InFlight, MqttMessage, int]] | None = None
     _maybe_sent_below: int = 0  # A lost connection may have sent lower offsets without a report.
-    _is_sending: bool = False
-    _is_scheduled: bool = False
+    _is_sending: bool = False  # between `start` and `stop`
+    _is_scheduled: bool = False  # A call of `_turn` is due.
 
     def __post_init__(self) -> None:
         self.feed = RecordFeed(self.context, self.group_id, self.epoch, self.wake, self.writer.end)
 
     def resume(self, status: pb.MqttSessionStatus) -> None:
+        """Takes over the packet ids that earlier connections have left in flight."""
         state = status.state
         for packet_id in state.released:
-            self._flights[packet_id] = _InFlight(-1, packet_id, _Step.RELEASED)
+            self._flights[packet_id] = _InFlight(_NO_OFFSET, packet_id, _Step.RELEASED)
         self._inherited = {offset: held_packet_id(state, offset) for offset in state.held}
         for offset, packet_id in self._inherited.items():
             self._flights[packet_id] = _InFlight(offset, packet_id, _Step.INHERITED, is_repeat=True)
@@ -302,7 +307,9 @@ class InFlightWindow:
         for packet_id, flight in self._flights.items():
             if flight.step is _Step.INHERITED and flight.offset < below:
                 self._release(packet_id, flight)
-        self._inherited = {at: one for at, one in self._inherited.items() if at > below}
+        self._inherited = {
+            offset: held_id for offset, held_id in self._inherited.items() if offset > below
+        }
 
     def _new_flight(
         self, packet_id: int, offset: int, message: MqttMessage, now_ms: int
@@ -322,15 +329,15 @@ class InFlightWindow:
         self.wake()
 
     def _send(self, flight: _InFlight, message: MqttMessage, now_ms: int) -> None:
+        """Delivers a message, and settles it at once if no acknowledgement will follow."""
         if flight.step is not _Step.READY:
             return  # The client has acknowledged it without waiting for the repeat.
         offset = flight.offset
         qos = message.qos
         packet_id = flight.packet_id
         is_expired = not flight.is_repeat and message.has_expired(now_ms)
-        is_duplicate = qos > 0 and (
-            flight.is_repeat or (qos == 1 and offset < self._maybe_sent_below)
-        )
+        may_have_been_sent = flight.is_repeat or (qos == 1 and offset < self._maybe_sent_below)
+        is_duplicate = qos > 0 and may_have_been_sent
         is_sent = (
             not is_expired
             and is_topic_name(message.topic)
@@ -353,6 +360,7 @@ class InFlightWindow:
 
 
 def _may_be_answered(flight: _InFlight) -> bool:
+    """Returns whether the client may have the PUBLISH, from this connection or an earlier one."""
     step = flight.step
     return step is _Step.SENT or (flight.is_repeat and step in (_Step.INHERITED, _Step.READY))
 
@@ -381,7 +389,8 @@ class CatchUp:
     def advance(self, offset: int) -> None:
         """Notes that all records below the offset have been passed on."""
         while self._placed and self._placed[0][0] <= offset:
-            self.release(self._placed.popleft()[1])
+            _, count = self._placed.popleft()
+            self.release(count)
 
     def finish(self) -> None:
         if self._task is not None:
@@ -389,6 +398,7 @@ class CatchUp:
         self.release(self._unplaced + sum(count for _, count in self._placed))
 
     async def _place(self) -> None:
+        """Asks the leader where the queue ends, and places the new live messages at that offset."""
         context = self.context
         group_id = self.group_id
         while count := self._unplaced:

@@ -3,6 +3,11 @@
 The session's state names the node of its connection, so a leader needs no registration. An append
 keeps an instance awake until that node has confirmed the push, and a new leader loads what is
 awake. No record can therefore go unnoticed, although an idle session is parked.
+
+An *instance* is the session's partition in a shared Raft group, and a *parked* one is not in
+memory. A node that cannot take a push *fetches* the records later, and pushes pause until then.
+A push also serves as the check that the connection exists. Every event leads to `_review`, which
+decides the next action from the session's phase: CONNECTED, OFFLINE or ENDED.
 """
 
 from __future__ import annotations
@@ -258,7 +263,7 @@ class SessionLeader:
 
     def _timer_fired(self, led: _LedSession) -> None:
         led.timer = None
-        if self._is_active(led) and not self.expires_in_ms(led.local):
+        if self._is_active(led) and self.expires_in_ms(led.local) == 0:
             self._endings.start(led.local.group_id, self._end, led)
             self._set_timer(led, SLOW_RETRY_S)
         else:
@@ -360,6 +365,7 @@ class SessionLeader:
         return request, sent
 
     def _unsent_records(self, led: _LedSession) -> pb.MqttRecords:
+        """Returns the records to push, or none but `has_more` if the node has to fetch them."""
         local = led.local
         first = led.sent_end
         if not led.is_paused:
@@ -421,6 +427,7 @@ def _first_unsettled(queue: Queue, offset: int) -> int:
 
 
 def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> None:
+    """Adds the records of a batch that are neither settled nor cancelled."""
     batch = OpaqueRecordBatch.FromString(delivery.batch)
     base = delivery.base_offset
     records = batch.records.records
@@ -430,6 +437,7 @@ def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> 
         return
     unsettled = queue.settled.unsettled(base, run_bits(0, delivery.next_offset - base))
     for delta, record in zip(places_of(delivery.batch), records, strict=True):
-        if unsettled >> delta & 1 and base + delta not in queue.cancelled:
+        is_unsettled = (unsettled >> delta) & 1
+        if is_unsettled and base + delta not in queue.cancelled:
             result.offsets.append(base + delta)
             result.records.append(record)

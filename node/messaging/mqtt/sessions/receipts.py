@@ -49,8 +49,11 @@ _BATCH_BYTES_MAX = 4 << 20
 _TIMEOUT_S = 60.0
 _PRINCIPAL = "$mqtt"
 _TEMPORARY_CAUSES = (
-    *(errors.REASON_NO_LEADER, errors.REASON_NOT_LEADER, errors.REASON_THROTTLED),
-    *(errors.REASON_TRANSACTION_TIMED_OUT, errors.REASON_NODE_DRAINING),
+    errors.REASON_NO_LEADER,
+    errors.REASON_NOT_LEADER,
+    errors.REASON_THROTTLED,
+    errors.REASON_TRANSACTION_TIMED_OUT,
+    errors.REASON_NODE_DRAINING,
 )
 
 
@@ -73,10 +76,10 @@ class ReceiptStore:
     ) -> None:
         """Stores the messages, and the receipt in the session of `topic`, or nothing."""
         stage = partial(self._stage, topic.group_ids[0], receipt)
-        mark = PlannedBatch(topic, 0, b"", is_keyed=False, write=stage)
+        receipt_batch = PlannedBatch(topic, 0, b"", is_keyed=False, write=stage)
         deadline = Deadline(_TIMEOUT_S)
         async with self._running:
-            attempt = partial(self._transact, mark, messages, deadline)
+            attempt = partial(self._transact, receipt_batch, messages, deadline)
             await retry(attempt, deadline, on=RequestRefused, when=_may_begin_again)
 
     async def store_deduplicated(self, messages: Sequence[RoutedMessage]) -> None:
@@ -99,7 +102,7 @@ class ReceiptStore:
                 raise failure
 
     async def _transact(
-        self, mark: PlannedBatch, messages: Sequence[RoutedMessage], deadline: Deadline
+        self, receipt_batch: PlannedBatch, messages: Sequence[RoutedMessage], deadline: Deadline
     ) -> None:
         """Runs one transaction, and retries its request until the outcome is known."""
         row, number = self._idle_rows.pop() if self._idle_rows else (self._new_row(), 0)
@@ -114,7 +117,7 @@ class ReceiptStore:
         while True:
             try:
                 response = await self._steps.transact(
-                    caller, step, messages, deadline, drops_refused=True, planned=[mark]
+                    caller, step, messages, deadline, drops_refused=True, planned=[receipt_batch]
                 )
             except RequestRefused as refused:
                 if refused.reason == "TRANSACTION_ABORTED":
@@ -143,6 +146,7 @@ class ReceiptStore:
         deadline: Deadline,
         commits: bool,
     ) -> None:
+        """Writes the receipt as a part of the transaction. It is the `write` of a PlannedBatch."""
         staging = pb.MqttStaging(receipt=receipt, commits=commits)
         staging.transaction.MergeFromString(codec.encode_transaction(ref))
         await self._context.router.ask(group_id, self._context.calls.stage, staging, deadline)
@@ -159,19 +163,27 @@ class _Publication(NamedTuple):
 
 
 class Inbox:
-    """Follows the QoS 2 messages of one connection, and stores them in the order of arrival."""
+    """Follows the QoS 2 messages of one connection, and stores them in the order of arrival.
+
+    A PUBLISH puts its packet id into `_pending`. Once the message is stored, the id moves to
+    `_received`, and the client gets PUBREC. Its PUBREL removes the id, and is answered when the
+    `ProgressWriter` has stored a report of that. After `fail`, every new packet is refused.
+    """
 
     __slots__ = (
-        *(
-            "_context",
-            "_received_count",
-            "_epoch",
-            "_failure",
-            "_inherited",
-            "_pending",
-            "_received",
-        ),
-        *("_on_idle", "_releasing", "_store", "_topic_id", "_waiting", "_writer"),
+        "_context",
+        "_epoch",
+        "_failure",
+        "_inherited",
+        "_on_idle",
+        "_pending",
+        "_received",
+        "_received_count",
+        "_releasing",
+        "_store",
+        "_topic_id",
+        "_waiting",
+        "_writer",
     )
 
     def __init__(
@@ -187,7 +199,7 @@ class Inbox:
         self._writer = writer
         self._topic_id = topic_id
         self._epoch = state.epoch
-        self._received_count = state.received_count
+        self._received_count = state.received_count  # of all receipts that the session has stored
         self._received = set(state.received)  # stored packet ids that await their PUBREL
         # The packet ids that came from a backup or a mirror, and may be outdated.
         self._inherited = set(state.received if state.is_inherited else ())
@@ -292,6 +304,8 @@ class Inbox:
                 publication.stored.set_result(None)
 
     async def _refuse(self, batch: Sequence[_Publication], refused: RequestRefused) -> None:
+        """Handles a failed batch. It ends the connection if a later one may succeed, and otherwise
+        halves the batch to find the messages at fault."""
         if refused.error.cause == errors.REASON_QUOTA:
             refused = RequestRefused("QUOTA", refused.error.message, retriable=False)
         if refused.error.cause == errors.REASON_STALE_GENERATION:
@@ -317,7 +331,7 @@ class Inbox:
             copy for publication in batch for copy in publication.copies if copy.route.is_routed
         ]
         if _is_wide(messages):
-            # All earlier messages are marked, so a repeat of this one meets the same count.
+            # All earlier messages have receipts, so a repeat of this one meets the same count.
             dedup_id = f"{self._topic_id}/{self._received_count}/{batch[0].packet_id}"
             sessions, messages = _split_off_sessions(messages, dedup_id)
             await self._store.store_deduplicated(sessions)

@@ -3,6 +3,9 @@
 A persistent MQTT session is a named queue, whose partition also stores its packet ids and expiry.
 Each connection opens it with a higher *epoch*. To *abandon* a session is to mark it as offline for
 a connection that could not close it.
+
+`user` is the name that is shown for a session, and `owner` decides who may take it over. A *group*
+is the session's partition, whose leader (leader.py) *pushes* new records to the connection's node.
 """
 
 from __future__ import annotations
@@ -185,6 +188,7 @@ class PersistentSessions:
     async def _queue_for(
         self, key: str, client_id: str, owner: str, *, creates: bool
     ) -> NamedQueue | None:
+        """Returns the session's queue. If there is none, it `creates` one or returns None."""
         declarations = self._declarations
         call = BrokerCall()
         if creates and declarations.directory.get(key) is None:
@@ -282,6 +286,7 @@ class PersistentSessions:
             await self._delete_unbound(queue, delete, BrokerCall())
 
     def _expiry_event(self, target: Target) -> StoredEvent:
+        """Describes an expiry, whose cause is a policy if its limit is below the client's."""
         assert target.subscription is not None, "a session is a queue"
         local = self._router.led_here(target.topic.group_ids[0], loads=False)
         limit_ms = self._leader.offline_ms_max(target.subscription.subscription_id)
@@ -290,6 +295,7 @@ class PersistentSessions:
         return target.event("SessionExpiry", "the client was offline when its session expired")
 
     async def _delete_ended(self, number: int, subscription_id: str) -> None:
+        """Deletes the session in the topic with this number. An empty id matches any session."""
         topic = self._router.catalog.topic(number)
         if not topic:
             return
@@ -298,6 +304,7 @@ class PersistentSessions:
                 await self._delete(queue, self._expiry_event)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:
+        """Passes pushed records to their connections. UNSPECIFIED means that one is not here."""
         answer = pb.MqttPushResults()
         for records in push.sessions:
             session = self._served.get(records.group_id, {}).get(records.epoch)
