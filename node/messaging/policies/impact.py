@@ -4,6 +4,8 @@ An estimate has three phases. It compares the settings of each resource before a
 and notes a *question* for each partition whose limits become stricter. It then asks the leaders of
 those partitions what they would remove (losses.py). Finally, it adds up the answers.
 
+A *subject* is a resource as policies match it. A queue's `row` is its subscription in the catalog.
+
 Traffic continues meanwhile, so the result is not exact.
 """
 
@@ -58,6 +60,7 @@ RESOURCES_MAX = 100
 SHARED_QUESTIONS_MAX = 1_000
 _UNEXAMINED = "the estimate leaves out {} shared queues and topics, because there are too many"
 _WARNINGS_MAX = 10
+_ANSWERS_PER_TURN = 1_000
 _LENGTHS = ("length_max", "length_bytes_max")
 _SUMS = ("deleted_messages", "deleted_bytes", "dead_lettered_messages")
 
@@ -146,21 +149,22 @@ class Estimate:
         self.impact.changed_queues += 1
         limits = _lowered(before, after, ("message_ttl_ms", "idle_expiry_ms"))
         if not _rejects(after):
+            # A length limit that used to refuse messages has dropped none, so it counts as new.
             limits |= _lowered({} if _rejects(before) else before, after, _LENGTHS)
         target = tuple(map(after.get, DEAD_LETTER_FIELDS))
         exchange, key = target
         is_rerouted = target != tuple(map(before.get, DEAD_LETTER_FIELDS))
-        is_kept = False  # whether removed messages reach a dead-letter queue
+        reaches_queue = False  # whether removed messages reach a dead-letter queue
         if exchange is not None and (limits or is_rerouted):
             queues, warning = self.destinations(namespace).of(exchange, key)
-            is_kept = any(one != source for one in queues)  # A cycle discards the letter.
+            reaches_queue = any(one != source for one in queues)  # A cycle discards the letter.
             self.endanger(resource, warning)
-        loses_target = is_rerouted and not is_kept and "dead_letter_exchange" in before
+        loses_target = is_rerouted and not reaches_queue and "dead_letter_exchange" in before
         stops_waiting = is_at_least_once(old) and not is_at_least_once(new)
         return PartitionImpactRequest(
             limits=pb.PolicySettings(**limits),
-            keeps_expired=is_kept,
-            keeps_excess=is_kept,
+            keeps_expired=reaches_queue,
+            keeps_excess=reaches_queue,
             drops_dead_letters=stops_waiting or (loses_target and not is_at_least_once(new)),
         )
 
@@ -277,16 +281,16 @@ class ImpactEstimator:
         """Stops at the deadline or after many questions, each of which loads an instance. The
         other topics then count as incomplete, unless no policy there can remove anything."""
         catalog = self._catalog
-        left = catalog.shared.count_in(namespace)
+        unexamined_count = catalog.shared.count_in(namespace)
         questions_max = len(estimate.questions) + SHARED_QUESTIONS_MAX
         async for topic in shared_topics(catalog, namespace):
             if len(estimate.questions) >= questions_max or not deadline.left_s():
                 policies = (*former.policies, *estimate.after.policies)
                 local = PolicySet(one for one in policies if one.namespace == namespace)
                 may_lose = local.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
-                estimate.leave_out(max(1, left), may_lose=may_lose)
+                estimate.leave_out(max(1, unexamined_count), may_lose=may_lose)
                 return
-            left -= 1
+            unexamined_count -= 1
             await self.add_with_queues(estimate, topic)
 
     async def add_with_queues(self, estimate: Estimate, topic: Topic) -> None:
@@ -313,9 +317,8 @@ class ImpactEstimator:
         if before != after:
             estimate.impact.changed_topics += 1
         request = _retention_change(before, after)
-        request.counts_deadlines = estimate.before is None and not owning_queue(
-            self._catalog, topic
-        )
+        if estimate.before is None:
+            request.counts_deadlines = not owning_queue(self._catalog, topic)
         estimate.ask(pb.ResourceImpact(topic=topic.name), topic, request)
 
     def _add_queue(self, estimate: Estimate, topic: Topic, row: Subscription) -> None:
@@ -403,15 +406,14 @@ class ImpactEstimator:
             lambda one: router.ask(one.group_id, self._losses, one.request, deadline),
             comes_last=lambda one: router.is_leaderless(one.group_id),
         )
-        async for (resource, group_id, _), answer in PacedItems(
-            zip(questions, answers, strict=True), 1_000
-        ):
+        answered = zip(questions, answers, strict=True)
+        async for (resource, group_id, _), answer in PacedItems(answered, _ANSWERS_PER_TURN):
             if isinstance(answer, RequestRefused):
                 is_gone = router.is_deleted(group_id) or answer.reason == "SUBSCRIPTION_NOT_FOUND"
                 resource.is_incomplete |= not is_gone
                 resource.expires = False
                 continue
-            resource.expires &= answer.expires
+            resource.expires &= answer.expires  # A queue expires only if all partitions agree.
             resource.is_incomplete |= answer.is_incomplete
             resource.is_partial |= answer.is_partial
             resource.settings[:] = sorted({*resource.settings, *answer.settings})
