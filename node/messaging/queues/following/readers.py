@@ -230,6 +230,7 @@ class TopicReaders:
                 del response  # An idle reader would keep the batch in memory.
 
     async def _hand_out(self, reader: TopicReader, delivery: wire.Delivery) -> None:
+        """Gives a batch to the reader's cursors, and merges the reader if it has met another."""
         if all(cursor.is_full for cursor in reader.cursors):
             reader.has_room.clear()
             wait_s = _CONTENDED_FULL_WAIT_S if self.reading.is_contended else _FULL_WAIT_S
@@ -288,7 +289,7 @@ class TopicCursor(ReadOnlySource):
         self._find_end = find_end
         self._receiver: PushReceiver | None = None
         self._buffer = CursorBuffer(readers.reading.ahead.counters)
-        self._replay: Replay | None = None
+        self._replay: Replay | None = None  # while requeued records are being read again
 
     async def attach(
         self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
@@ -371,7 +372,7 @@ class TopicCursor(ReadOnlySource):
         if self._receiver is None or self._buffer.size_bytes <= bytes_max:
             return
         end = self._read_positions
-        records_min = int(self._receiver.room() > 0)
+        records_min = 1 if self._receiver.room() > 0 else 0
         self._positions = self._buffer.truncate(bytes_max, end, records_min=records_min)
         if self._positions != end:
             self._readers.leave(self)
@@ -409,7 +410,7 @@ class TopicCursor(ReadOnlySource):
             if is_wanted:
                 spent_us += _RECORD_US + _HEADER_US * len(record.headers)
                 receiver.deliver(SourcedMessage(record, count, (batch.partition, offset, count)))
-        self._readers.holding.pop(self, None)
+        self._readers.holding.pop(self, None)  # Adding it again makes it the most recently active.
         if buffer.batches:
             self._readers.holding[self] = None
         elif self.reader is None and self._receiver is not None and self._receiver.room() > 0:
@@ -433,9 +434,11 @@ class TopicCursor(ReadOnlySource):
     ) -> tuple[bool, int]:
         """Returns whether the receiver wants the record, and the microseconds that this took."""
         ends_ms = batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
-        is_live = not 0 < ends_ms <= now_ms
-        if not is_live or self._selector is None:
-            return is_live, 1
+        has_expired = 0 < ends_ms <= now_ms
+        if has_expired:
+            return False, 1
+        if self._selector is None:
+            return True, 1
         values = selector_lookup(record)
         return self._selector.selects(values), 1 + values.spent_us
 

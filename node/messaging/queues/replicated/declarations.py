@@ -1,4 +1,11 @@
-"""Creates, changes and deletes the queues that all protocol adapters share."""
+"""Creates, changes and deletes the queues that all protocol adapters share.
+
+A queue consists of a topic, a subscription and an *object*, the catalog row with its name and
+attributes. It *owns* the topic or subscription if that was created for it.
+
+The methods that take a `request_id` build a catalog command from the current catalog, once for each
+attempt. They return None if nothing is to be written.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +51,7 @@ RECORD_BYTES_MAX = (2 << 20) + (64 << 10)
 BATCH_BYTES_MAX = 4 << 20
 
 _SPARE_SUBSCRIPTION = "messages"
+# Takes the place of the creation in a command whose topic already exists.
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
 
 
@@ -110,8 +118,8 @@ class QueueDeclarations:
         if stored is None:
             return None
         queue = self.directory.get(key)
-        is_unopened = queue and not (queue.is_opening or queue.is_stream or counts_next)
-        if queue and is_unopened and not self.opens_itself(queue):
+        needs_opening = queue and not (queue.is_opening or queue.is_stream or counts_next)
+        if queue and needs_opening and not self.opens_itself(queue):
             await self._begin(queue, deadline)
         queue = await self._opened(key, deadline)
         return queue if queue and queue.subscription_id == stored.subscription_id else None
@@ -252,7 +260,11 @@ class QueueDeclarations:
         return topic, row
 
     def _storage_for(self, key: str, name: str, spec: QueueSpec) -> tuple[str, Topic | None, str]:
-        """Returns a new queue's topic name, that topic if it exists, and its subscription name."""
+        """Returns a new queue's topic name, that topic if it exists, and its subscription name.
+
+        A name of the form TOPIC::SUBSCRIPTION can refer to an existing subscription. If the usual
+        topic exists with `retention_keeps_backlog`, the queue uses the spec's spare topic, if any.
+        """
         topic_name = full_name(spec.topic or key)
         topic = self._catalog.topic_by_name(topic_name)
         named = None if topic else named_subscription(self._catalog, namespace_of(key), name)

@@ -1,4 +1,9 @@
-"""Implements the queue interface for a subscription of a replicated topic."""
+"""Implements the queue interface for a subscription of a replicated topic.
+
+queues/handle.py documents the public methods. A result of None means that the queue has been
+deleted. A queue is *unwanted* when auto-delete or its idle expiry is due, and its leader deletes it
+before answering a request for its counts. To *renew* a queue is to restart its idle time.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +162,7 @@ class ReplicatedQueue:
         return await self.count(call, Deadline.of(call), renew=renew)
 
     async def has_more_for(self, source: MessageSource, receiver: PushReceiver) -> bool:
+        """Also counts the messages that the leader has leased but the source has yet to get."""
         leasing = cast(LeasingSource, source)
         if leasing.is_standby(receiver):
             return False
@@ -261,8 +267,10 @@ class ReplicatedQueue:
     def _may_be_unwanted(self) -> bool:
         """Returns whether the queue is gone, or has settings that delete it when it is unused."""
         settings = self._settings_in_force()
-        rules = None if settings is None else settings.rules
-        return settings is None or bool(rules and (rules.auto_delete or rules.idle_expiry_ms))
+        if settings is None:
+            return True
+        rules = settings.rules
+        return bool(rules and (rules.auto_delete or rules.idle_expiry_ms))
 
     async def quiesce(self) -> None:
         await self._services.sources.quiesce(self._row.subscription_id)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from node.messaging.queues.transient.spill import SpillPage
 
-_STALE_MAX = 1_000
+_STALE_MAX = 1_000  # The heap is rebuilt when stale entries outnumber valid ones by more.
 _PRIORITY_SHIFT = 52
 
 _RELEASES_PER_TURN = 500
@@ -60,8 +60,8 @@ class SpilledRun:
     that a spilled message takes no memory of its own."""
 
     page: SpillPage
-    index: int
-    place: int
+    index: int  # of its first message among the page's entries
+    place: int  # of its first message
     count: int = 0
     body_bytes: int = 0
 
@@ -76,6 +76,7 @@ class SpilledRun:
         return None if entries is None else entries[self.index + place - self.place][0]
 
 
+# Both kinds have `has` and `content_at`, which take the place of one message.
 ReadyEntry = HeldMessage | SpilledRun
 
 
@@ -99,12 +100,12 @@ class ReadyMessages:
 
     def __init__(self) -> None:
         self.body_bytes = 0
-        self._count = 0
-        self._stale = 0
+        self._count = 0  # of messages, including each one in a run
+        self._stale = 0  # the calls of `remove` since the heap was last rebuilt
         self.on_push: Callable[[int, ReadyEntry], None] | None = None
-        self._heap: list[tuple[int, ReadyEntry]] = []
-        self._arrivals: dict[int, int] = {}  # by priority
-        self._last_runs: dict[int, SpilledRun] = {}  # by priority
+        self._heap: list[tuple[int, ReadyEntry]] = []  # (place, entry)
+        self._arrivals: dict[int, int] = {}  # the number of messages so far, by priority
+        self._last_runs: dict[int, SpilledRun] = {}  # the runs that may grow, by priority
         # The `_arrivals` and the time of the latest `limit_expiry`.
         self._expiry_limit: tuple[dict[int, int], float] | None = None
 
@@ -215,8 +216,12 @@ class ReadyMessages:
     def push_spilled(self, message: HeldMessage, page: SpillPage) -> None:
         """Adds a new message, which is the last entry of its page, without keeping the object."""
         run = self._last_runs.get(page.priority)
-        # It extends the last run if that is in the same page, is not used up, and ends just before.
-        if run is None or run.page is not page or not 0 < run.count == message.place - run.place:
+        if (
+            run is None
+            or run.page is not page
+            or run.count <= 0  # It is used up, and may have left the heap.
+            or run.place + run.count != message.place
+        ):
             run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.place)
             heapq.heappush(self._heap, (run.place, run))
         run.count += 1
@@ -248,6 +253,7 @@ class ReadyMessages:
         return removed
 
     def _live(self) -> list[ReadyEntry]:
+        """Returns each valid entry once. A requeued message can be in the heap twice."""
         return list(dict.fromkeys(entry for place, entry in self._heap if entry.has(place)))
 
 
@@ -258,6 +264,7 @@ class DelayedMessages:
 
     def __init__(self, release: Callable[[bytes, bool], None]) -> None:
         self._release = release
+        # (due time, number of arrival, serialized record, is_committed)
         self._heap: list[tuple[float, int, bytes, bool]] = []
         self._arrivals = count()
         self._timer: asyncio.TimerHandle | None = None

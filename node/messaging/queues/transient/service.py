@@ -317,12 +317,14 @@ class TransientQueues:
             raise _owner_closed()
         self._declared.queues[queue] = None
         self.counters.transient_queues_now = len(self._declared.queues)
-        self._declared.checked_edits = 0
+        self._declared.checked_edits = 0  # The next `_close_lost` must check this queue too.
         return queue
 
     def _declaration(
         self, target: TransientTarget, config: QueueConfig, request_id: int
     ) -> PutObject | None:
+        """Returns the command that creates the queue's object, or None if another transient queue
+        has the key. Raises QueueLocked if a replicated queue has it."""
         if self.directory.get(target.key) is not None:
             return None
         catalog = self._objects.catalog
@@ -375,6 +377,7 @@ class TransientQueues:
             queue.close()
 
     def _enqueue(self, token: bytes, data: bytes, transaction: bytes) -> RequestRefused | None:
+        """Returns the queue's refusal, if any. A message for a deleted queue is dropped."""
         if (queue := self._held.get(token)) is None:
             return None
         if transaction:

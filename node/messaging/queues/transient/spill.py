@@ -1,4 +1,8 @@
-"""Keeps the messages that do not fit into the memory of transient queues on the local disk."""
+"""Keeps the messages that do not fit into the memory of transient queues on the local disk.
+
+Such messages are *spilled* into *pages*, each of which becomes one file. The queue *releases* a
+message that it no longer needs, and a page is deleted with its last message.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ class SpillAccount:
     used_bytes: int = 0
     pages: dict[SpillPage, None] = field(default_factory=dict)
     open_pages: dict[int, SpillPage] = field(default_factory=dict)  # by priority
-    has_overflowed: bool = False
+    has_overflowed: bool = False  # A refusal has been logged, which happens only once.
 
 
 @dataclass(slots=True, eq=False)
@@ -88,7 +92,7 @@ class SpillStore:
         self._paused: list[Callable[[], None]] = []  # the callbacks of `when_caught_up`
         self._is_working = False
         self._is_stalled = False  # The last write failed, or the disk hangs.
-        self._retry: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None  # set during the pause after a failed write
 
     @property
     def is_behind(self) -> bool:
@@ -139,10 +143,15 @@ class SpillStore:
         if page.size >= PAGE_BYTES:
             self._seal(page)
         elif self._open.size > OPEN_BYTES_MAX:
-            half_mean_size = self._open.size // len(self._open.pages) // 2
-            for large in [one for one in self._open.pages if one.size >= half_mean_size]:
-                self._seal(large)
+            self._seal_larger_pages()
         return page
+
+    def _seal_larger_pages(self) -> None:
+        """Frees at least half of the open pages' memory, without writing the smallest ones."""
+        half_mean_size = self._open.size // len(self._open.pages) // 2
+        larger = [page for page in self._open.pages if page.size >= half_mean_size]
+        for page in larger:
+            self._seal(page)
 
     def load(self, page: SpillPage, done: Callable[[], None]) -> None:
         """Calls `done` once the page has its entries or is lost, unless it is released first.
