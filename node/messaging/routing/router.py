@@ -2,6 +2,9 @@
 
 The methods that return `Steps` are generators. They yield the estimated microseconds of their work,
 so that a costly route does not block the event loop.
+
+While a route is searched, `seen` collects the names of the visited exchanges. `found` collects the
+queues by their keys, with None for a queue that does not exist.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ _QUEUE_US = 8
 
 Headers = Callable[[], Iterable[Header]]
 LazyRecord = Callable[[], Record]  # It need not have its value.
+_CacheKey = tuple[str, str, tuple[str, ...]]  # namespace, exchange and routing keys
 
 _MATCHERS: dict[ExchangeKind, Callable[[], Matcher]] = {
     ExchangeKind.DIRECT: DirectMatcher,
@@ -147,10 +151,11 @@ class _Message:
     budget: StepBudget
     is_cacheable: bool = True
     misses_queue: bool = False  # Its route names a queue that does not exist.
-    is_skipped: Callable[[StoredBinding], bool] | None = None
+    is_skipped: Callable[[StoredBinding], bool] | None = None  # selects the bindings to ignore
     _pairs: dict[Pair, None] | None = None
 
     def pairs(self) -> Steps[dict[Pair, None]]:
+        """Returns the headers as a headers exchange compares them, and converts them only once."""
         if self._pairs is None:
             self.is_cacheable = False
             headers = iter(self._headers())
@@ -191,8 +196,8 @@ class ExchangeRouter:
         self._mappings = MappingDirectory(catalog) if reaches_mqtt else None
         self._version = 0
         self._alterations = 0
-        self._incomplete: dict[tuple[str, str, tuple[str, ...]], None] = {}  # among the routes
-        self._routes: dict[tuple[str, str, tuple[str, ...]], Route] = {}
+        self._incomplete: dict[_CacheKey, None] = {}  # among the routes
+        self._routes: dict[_CacheKey, Route] = {}
         self._cached_items = 0
 
     def cached(self, namespace: str, exchange: str, keys: tuple[str, ...]) -> Route | None:
@@ -253,7 +258,7 @@ class ExchangeRouter:
         queues = yield from walk(first, message, seen)
         route = Route(first, queues, exchanges=seen, keys=keys)
         if version != self._catalog.version:
-            return route
+            return route  # The catalog has changed between two steps, so it must not be cached.
         # A reply address may never be used again.
         if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
             items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations) + len(seen) - 1
@@ -288,18 +293,18 @@ class ExchangeRouter:
         message and it is not silently lost."""
         catalog = self._catalog
         message.is_skipped = partial(awaits_promotion, catalog)
-        own = yield from self._walk(first, message, seen)
+        local_queues = yield from self._walk(first, message, seen)
         # A message that a local mapping brings is meant for this cluster's MQTT subscribers too.
         is_from_mqtt = self._mappings is None
-        if own or is_from_mqtt:
-            return own
+        if local_queues or is_from_mqtt:
+            return local_queues
         message.is_skipped = None
-        copies = []
+        mirrored_queues = []
         for queue in (yield from self._walk(first, message, {first.name})):
             if is_standing_by(catalog, catalog.topic_by_id(queue.topic_id)):
-                copies.append(queue)
+                mirrored_queues.append(queue)
             yield _QUEUE_US
-        return copies
+        return mirrored_queues
 
     def _walk(
         self, first: StoredExchange, message: _Message, seen: set[str]
@@ -350,16 +355,16 @@ class ExchangeRouter:
             bindings = yield from self._matching(exchange, message)
             if message.is_skipped is not None:
                 bindings = yield from _without(bindings, message.is_skipped)
-            following = [] if bindings or outbox else alternates_of(self._catalog, exchange)
+            next_names = [] if bindings or outbox else alternates_of(self._catalog, exchange)
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
-                    following.append(binding.destination)
+                    next_names.append(binding.destination)
                 elif binding.queue_key not in found:
                     found[binding.queue_key] = self.queue(binding.queue_key)
                     yield _QUEUE_US
                 if not number % BINDINGS_PER_STEP:
                     yield BINDINGS_PER_STEP // 5
-            for name in following:
+            for name in next_names:
                 if name in seen:
                     continue
                 if row := self._catalog.exchange(namespace, name):

@@ -2,6 +2,8 @@
 
 Each change defines `make`, which derives its catalog command from the current catalog, or returns
 None if nothing is left to do. It is called again for every retry.
+
+The *barrier* (barrier.py) does the waiting. A node that has its lease may route by its own catalog.
 """
 
 from __future__ import annotations
@@ -129,6 +131,7 @@ class RoutingTopology:
             return await self._change(make, deadline) > 0
 
         def exists() -> bool:
+            """A new exchange of the same name does not count."""
             row = catalog.exchange(namespace, name)
             return row is not None and row.number == original.number
 
