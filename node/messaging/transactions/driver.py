@@ -3,6 +3,9 @@
 A coordinator has a *row*, named by a *key*, for each transactional id or session. The driver sends
 each decision to the *participants*, the partitions that the transaction has changed. It also aborts
 late and abandoned transactions, and removes idle rows.
+A transaction is *delegated* if its only participant commits it with its single command. The
+coordinator then learns the outcome from that participant.
+
 
 Nothing here is stored, so a new leader continues wherever its predecessor stopped.
 """
@@ -95,7 +98,7 @@ class CoordinatorDriver:
 
     def __post_init__(self) -> None:
         self._probes = KeyedTasks(self.tasks, "transaction probe")
-        self._proposing: Counter[str] = Counter()
+        self._proposing: Counter[str] = Counter()  # the commands in flight, by key
         # By key and number. A future tells whether all participants know the decision.
         self._endings: dict[tuple[str, int], asyncio.Future[bool]] = {}
         # Set once the coordinators' topic exists.
@@ -176,7 +179,12 @@ class CoordinatorDriver:
     async def _tell_participants(
         self, local: LocalReplica, key: str, transaction: own.CoordinatedTransaction
     ) -> bool | None:
-        """Returns whether any participant has committed, or None if this node no longer leads."""
+        """Returns whether any participant has committed, or None if this node no longer leads.
+
+        In a mirrored cluster, a commit in several partitions takes two rounds. `note` logs the
+        decision in each of them. `tell` then ends the transaction, and passes the positions of
+        those entries, the `places`, for which a standby waits.
+        """
         ref = ref_of(key, transaction)
         commit = transaction.state == rows.COMMITTING
         group_ids = list(transaction.participants)
@@ -224,6 +232,7 @@ class CoordinatorDriver:
             self._exists.set()
 
     async def _run(self) -> None:
+        """Each tick starts all due work, but searches only one bucket of rows for idle ones."""
         await self._exists.wait()
         bucket = 0
         async for _ in every(TICK_S):

@@ -5,6 +5,9 @@ A *step* is one Transact request, and its *participants* are the partitions that
 The coordinator logs a step's participants and lets one attempt run it. That attempt writes to the
 participants in parallel, and reports the result. If one command holds the whole transaction, the
 commit is *delegated* to that command, and the coordinator learns the outcome afterwards.
+
+Queues in a node's memory are not participants. Their *transient* copies are prepared before the
+writes, and released when the outcome is known (transient_copies.py).
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ TIMEOUT_MS_MAX = 3_600_000
 RUNNING_BYTES_MAX = 256 << 20
 RUNNING_STEPS_MAX = 10_000
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
+_BATCH_NUMBER_BITS = 32  # A batch's number has its step above these bits.
 
 
 @dataclass(slots=True)
@@ -114,6 +118,7 @@ class StepRunner:
         has_schedules = may_be_awaited(caller.key)
         version = self.router.catalog.counters.machine_version
         command.always_obeys_holds = has_schedules and version >= features.HELD_SCHEDULES
+        is_only_step = commits and not step.step
         begin = own.BeginStep(
             step=step.step,
             timeout_ms=step.timeout_ms or TIMEOUT_MS,
@@ -121,7 +126,7 @@ class StepRunner:
             step_bytes=work.size,
             commits=commits,
             is_empty=not (work.partitions or work.transient),
-            is_delegated=commits and not step.step and work.is_one_command and not has_schedules,
+            is_delegated=is_only_step and work.is_one_command and not has_schedules,
             node_id=self.router.node_id,
         )
         command.begin_step.CopyFrom(begin)
@@ -181,7 +186,7 @@ class StepRunner:
         deadline: Deadline,
     ) -> own.CoordinatedTransaction | errors.Error:
         """Writes the step's work, and reports its success or failure to the coordinator."""
-        numbers = itertools.count(command.begin_step.step << 32)
+        numbers = itertools.count(command.begin_step.step << _BATCH_NUMBER_BITS)
         attempt = _Attempt(command, ref_of(command.key, transaction), deadline, numbers)
         try:
             await self.transient.prepare(command, work.transient, deadline)
@@ -273,6 +278,8 @@ class StepRunner:
                 return  # The transaction has been aborted, as the report will find.
 
     async def _write(self, attempt: _Attempt, group_id: int, work: PartitionWork) -> None:
+        """Writes one participant's acks and positions, and then its batches. It skips a routed
+        copy whose queue has been deleted, and stops once any participant has failed."""
         commits = attempt.command.begin_step.is_delegated
         for acks, positions in work.inputs():
             if attempt.failure is not None:
