@@ -1,4 +1,12 @@
-"""Holds a partition's tables, answers queries about them, and checkpoints them."""
+"""Holds a partition's tables, answers queries about them, and checkpoints them.
+
+A checkpoint is a set of named *segments*: `core` has the partition's own numbers, and each table
+writes the segments under its prefix in TABLES. A *freeze* captures those that have changed, so that
+they can be encoded while later commands are applied.
+
+A *hole* is a range of offsets removed from the middle of the partition. Where a method takes or
+returns `bits`, bit i stands for the record at `base` + i.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +100,7 @@ class Partition:
     """
 
     is_partial = False  # See partial.py.
-    _stale_segments: tuple[bytes, ...] = ()  # of a state that this one has replaced
+    _stale_segments: tuple[bytes, ...] = ()  # of the state before `become`, until the next freeze
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
         self.applied_index = 0
@@ -137,6 +145,7 @@ class Partition:
             return queue.done_below
         committed = self.positions.get(subscription_id)
         if committed is not None and committed.position >= self.shared_end:
+            # The remaining records are addressed to queues, so this subscription needs none.
             return self.stable_offset
         return 0 if committed is None else committed.position
 
@@ -245,7 +254,8 @@ class Partition:
         return [(name, data) for name, data in self.freeze().changed_segments() if data is not None]
 
     def segment_names(self) -> tuple[bytes, ...]:
-        """Returns the names that a checkpoint may have. Only `become` may be the next step."""
+        """Returns the names that a checkpoint may have. This clears the tables' change marks
+        without writing anything, so the caller must call `become` next."""
         self.mark_all_changed()
         names = [name for table in self._tables().values() for name, _ in table.freeze()]
         return tuple(dict.fromkeys((*self._stale_segments, *names)))
@@ -287,7 +297,8 @@ class Partition:
         segments.sort(key=lambda segment: b"" if segment[0] == CORE else segment[0])
         if not segments or segments[0][0] != CORE:
             raise UnknownFormat("a checkpoint without core segment")
-        machine._decode_core(segments[0][1])
+        _, core_data = segments[0]
+        machine._decode_core(core_data)
         tables = machine._tables()
         for count, (name, data) in enumerate(segments[1:], 1):
             table = tables.get(name.partition(b"/")[0])
@@ -322,7 +333,8 @@ class Partition:
     def _decode_core(self, data: bytes) -> None:
         check_version(CORE, data)
         # This check comes first, because a newer version may write a different length.
-        c.check_machine_version(int.from_bytes(data[1:5], "little"))
+        machine_version = int.from_bytes(data[1:5], "little")
+        c.check_machine_version(machine_version)
         if len(data) != _CORE_LAYOUT.size:
             raise UnknownFormat(f"core segment has {len(data)} bytes, not {_CORE_LAYOUT.size}")
         (

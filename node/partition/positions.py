@@ -5,7 +5,8 @@ the next offset. It may move back, except by an owner's commit. A subscription's
 the partitions, and each partition belongs to one session at a time. The generation increases
 whenever the owner changes, and a commit with an older generation is refused.
 
-The commits of a consumer group carry a mark instead, which orders them and stays with the position.
+The commits of a consumer group carry a *mark* instead: the coordinator's epoch and a sequence,
+which order them. The mark stays with the position. Sequence 0 only creates a missing position.
 
 A transaction stages a position under the same rules, except that a superseded one is refused. It
 takes effect when the transaction commits, unless a later commit or a seek has overtaken it. Until
@@ -39,7 +40,7 @@ _OWNERS = b"positions/owners"  # sorts after all buckets
 _HEAD = struct.Struct("<HHQQQ")  # lengths of id and metadata, position, generation, log time
 _HAS_MARK = 1 << 15  # set in the length of the metadata if a mark follows it
 _HAS_LEADER_EPOCH = 1 << 14  # also set if the mark has its second format
-_MARK_FLAGS = (0, _HAS_MARK, _HAS_MARK | _HAS_LEADER_EPOCH)
+_MARK_FLAGS = (0, _HAS_MARK, _HAS_MARK | _HAS_LEADER_EPOCH)  # by the format; see _MARKS
 _OWNER = struct.Struct("<HHQQ")  # lengths of ids of subscription and session, timeout, stream
 _SUPERSEDED = CommandRefused(
     Reason.STALE_GENERATION, "another commit has already reached this position"
@@ -127,7 +128,11 @@ class Positions(BucketTable[str, Position]):
             return self._put(commit.subscription_id, marked, count_max) or PositionCommitted(at)
         if refused := _refusal_of_unmarked(commit, generation, next_offset):
             return refused
-        if current is not None and commit.position < current.position and self._is_owners(commit):
+        if (
+            current is not None
+            and commit.position < current.position
+            and self._is_from_owner(commit)
+        ):
             return PositionCommitted(current.position)  # A later commit has overtaken this one.
         # The mark stays, so that a late commit of a group cannot undo this one.
         mark = (
@@ -138,19 +143,20 @@ class Positions(BucketTable[str, Position]):
         refused = self._put(commit.subscription_id, position, count_max)
         return refused or PositionCommitted(commit.position)
 
-    def _is_owners(self, commit: PositionCommit) -> bool:
+    def _is_from_owner(self, commit: PositionCommit) -> bool:
         """Returns whether the commit claims to come from the session that owns the partition."""
         return commit.generation is not None and commit.subscription_id in self.owners
 
-    def _follows(self, commit: PositionCommit, other: PositionCommit) -> bool:
+    def _was_made_after(self, commit: PositionCommit, other: PositionCommit) -> bool:
         """Returns whether `commit`, which is applied after `other`, was also made after it."""
         if commit.mark is not None:
             return other.mark is None or _order(commit.mark) > _order(other.mark)
-        return not self._is_owners(commit) or commit.position > other.position
+        return not self._is_from_owner(commit) or commit.position > other.position
 
     def _discard_overtaken(self, commit: PositionCommit) -> None:
+        """Drops the subscription's staged positions that were made before `commit`."""
         for transaction, staged in self._staged.of(commit.subscription_id).copy().items():
-            if self._follows(commit, staged):
+            if self._was_made_after(commit, staged):
                 self._staged.remove(transaction, commit.subscription_id)
 
     def _answer_if_superseded(
@@ -161,7 +167,8 @@ class Positions(BucketTable[str, Position]):
         if mark.sequence and mark.epoch < last.epoch:
             text = f"a coordinator of epoch {last.epoch} has committed since epoch {mark.epoch}"
             return CommandRefused(Reason.STALE_GENERATION, text)
-        if not mark.sequence or (mark.epoch == last.epoch and mark.sequence <= last.sequence):
+        only_creates = not mark.sequence
+        if only_creates or (mark.epoch == last.epoch and mark.sequence <= last.sequence):
             return PositionCommitted(current.position)
         if commit.subscription_id in self.owners:
             return CommandRefused(Reason.OPERATION_CONFLICT, "a consumer session has the partition")
@@ -189,7 +196,7 @@ class Positions(BucketTable[str, Position]):
             return _SUPERSEDED if isinstance(answer, PositionCommitted) else answer
         if refused := _refusal_of_unmarked(commit, current.generation, next_offset):
             return refused
-        if not self._is_owners(commit):
+        if not self._is_from_owner(commit):
             return None
         # Its records would be processed twice if another commit also covered them.
         staged = self._staged.of(commit.subscription_id).items()
@@ -206,11 +213,12 @@ class Positions(BucketTable[str, Position]):
         if current is None:  # The entry is made now, so that the commit cannot fail.
             current = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
         if mark is not None and (current.mark is None or current.mark.epoch < mark.epoch):
+            # The new epoch fences older coordinators at once, while the offset stays.
             raised = GroupMark(mark.epoch, 0, current.group_offset, current.leader_epoch)
             current = current._replace(mark=raised)
         self._put(subscription_id, current._replace(log_time_ms=log_time_ms), POSITIONS_MAX)
         former = self._staged.of(subscription_id).get(transaction)
-        if former is None or self._follows(commit, former):
+        if former is None or self._was_made_after(commit, former):
             self._staged.put(transaction, commit)
 
     def end_transaction(
@@ -232,7 +240,7 @@ class Positions(BucketTable[str, Position]):
                 is_earlier = False
                 continue
             is_overtaken = (
-                self._follows(commit, other) if commit.mark and other.mark else is_earlier
+                self._was_made_after(commit, other) if commit.mark and other.mark else is_earlier
             )
             if is_overtaken:
                 self._staged.remove(number, commit.subscription_id)

@@ -1,17 +1,19 @@
 """Tracks producer sequences and epochs, so that a retried batch is stored only once.
 
 A producer's sequence counts its records in this partition from 0, without gaps and across epochs.
-The last PRODUCER_WINDOW_BATCHES batches are kept with their offsets, so that a repeat gets the
-original reply. An older repeat is refused as SEQUENCE_GAP with `already_stored`, because a success
-without an offset would look like offset 0. The window holds batches rather than runs: accepting a
-repeat with different boundaries would hide a broken client. A record with a dedup id takes no place
-in the window, since dedup.py knows its offset.
+Its *window* has its last PRODUCER_WINDOW_BATCHES batches with their offsets, so that a repeat gets
+the original reply. An older repeat is refused as SEQUENCE_GAP with `already_stored`, because a
+success without an offset would look like offset 0. A repeat must match one batch exactly: accepting
+different boundaries would hide a broken client. A record with a dedup id takes no place in the
+window, since dedup.py knows its offset.
 
 An unknown id is accepted only at sequence 0, and only above the highest id that has expired here. A
 lower id may have been forgotten, and its apparent first batch may be a repeat.
 
-Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules. Once forgotten,
-their repeats look like new batches, so they must be idle for longer before they are evicted.
+With the SequenceRules of Kafka's clients, a producer is *self-fencing*: it starts a higher epoch
+simply by sending a batch, without OpenProducer. Its sequence restarts with each epoch, and wraps
+at 2**31. Once it is forgotten, its repeats look like new batches, so it must be idle for longer
+before it is evicted.
 """
 
 from __future__ import annotations
@@ -46,17 +48,15 @@ _EVICTABLE = 0x80  # a bit in the stored number of batches, from features.CROWDE
 
 
 class KnownProducer(NamedTuple):
-    """Holds one producer's state. It is immutable, so a freeze needs no copy. `window` packs the
-    latest batches, oldest first. Until a record is stored, `last_offset` is -1 and `next_sequence`
-    is 0. `is_evictable` means that its repeats would be refused if it were forgotten."""
+    """Holds one producer's state. It is immutable, so a checkpoint needs no copy."""
 
     epoch: int
     next_sequence: int
-    last_offset: int
-    log_time_ms: int
-    window: bytes
-    state: bytes
-    is_evictable: bool = False
+    last_offset: int  # -1 until a record is stored
+    log_time_ms: int  # of its last activity
+    window: bytes  # the latest batches as _BATCH structs, oldest first
+    state: bytes  # the latest `producer_state` that was not empty, which `open` returns
+    is_evictable: bool = False  # Its repeats would be refused even if it were forgotten.
 
 
 class Producers(BucketTable[int, KnownProducer]):
@@ -175,11 +175,15 @@ class Producers(BucketTable[int, KnownProducer]):
     def idle_in(self, bucket: int, idle_since_ms: int) -> list[int]:
         """Returns the sorted ids in one bucket that were last active at or before a log time."""
         known = self._rows(bucket)
-        return sorted(i for i, p in known.items() if p.log_time_ms <= idle_since_ms)
+        return sorted(
+            producer_id
+            for producer_id, producer in known.items()
+            if producer.log_time_ms <= idle_since_ms
+        )
 
     def evictable_in(self, bucket: int, log_time_ms: int) -> list[tuple[bool, int, int]]:
-        """Returns the producers that may make room, each as whether its repeat would be stored
-        again, its log time and its id. They sort in the order in which they should go."""
+        """Returns (risks duplicates, last activity, id) for each producer that is idle enough to
+        be evicted. Sorting these puts the safe ones first, and among them the longest idle."""
         evictable_until_ms = log_time_ms - PRODUCER_IDLE_MS_MIN
         others_until_ms = log_time_ms - RETRIES_END_MS
         return [
@@ -191,8 +195,8 @@ class Producers(BucketTable[int, KnownProducer]):
     def _check_self_fencing(
         self, sequence: ProducerSequence, known: KnownProducer | None, record_count: int
     ) -> Appended | CommandRefused | None:
-        """Never reports a batch as stored unless the window has it: after a wrap or a resumption,
-        a low sequence proves nothing."""
+        """Implements `check` for a self-fencing producer. It reports a batch as stored only if the
+        window has it: after a wrap or a resumption, a low sequence proves nothing."""
         if known is not None and sequence.epoch < known.epoch:
             return _fenced(sequence.producer_id, sequence.epoch, known.epoch)
         if known is None and self.count >= PRODUCERS_MAX:
@@ -260,7 +264,8 @@ def _answer_repeat(
     batch."""
     window = known.window
     base_sequence = sequence.base_sequence
-    for at in range(len(window) - _BATCH.size, -1, -_BATCH.size):
+    newest_first = range(len(window) - _BATCH.size, -1, -_BATCH.size)
+    for at in newest_first:
         known_sequence, count, base_offset, append_time_ms = _BATCH.unpack_from(window, at)
         if known_sequence > base_sequence:
             continue

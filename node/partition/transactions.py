@@ -4,6 +4,9 @@ A transaction opens with its first command and ends with EndTransaction. The num
 transactions increase, so a command whose number is not above the last ended one is late, and is
 refused. The partition remembers a bounded number of producers. It also refuses to open a
 transaction that started no later than one it has forgotten, since that may be the forgotten one.
+
+The *stable offset* is that of the first record of any open transaction, or else the partition's
+end. A *run* is a range of consecutive offsets that one transaction has written.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ _ENDED_SEGMENT = b"transactions/ended"
 _OPEN = struct.Struct("<QQQQQQQHII")
 _RUN = struct.Struct("<QQQ")  # first offset, next offset, stored bytes
 _BATCH = struct.Struct("<QQIQ")  # number, base offset, record count, append time
-_ENDED_HEAD = struct.Struct("<QQ")  # the latest forgotten start, and `removals`
+_ENDED_HEAD = struct.Struct("<QQ")  # the latest forgotten start + 1, and `removals`
 _ENDED = struct.Struct("<QQQQ?QIQ")  # the producer id, and the fields of _Ended
 
 Key = tuple[int, int]  # a producer id and a transaction number
@@ -45,7 +48,8 @@ Key = tuple[int, int]  # a producer id and a transaction number
 class OpenTransaction:
     """Describes a transaction that the entry at `index` opened here, at wall time `opened_ms`.
 
-    `runs` packs its runs of consecutive offsets. `batches` has the replies to numbered batches.
+    `runs` has a _RUN struct for each run, in ascending order. `batches` maps the number of a batch
+    to its base offset, record count and append time, with which a repeat is answered.
     """
 
     ref: TransactionRef
@@ -63,6 +67,7 @@ class OpenTransaction:
 
     @property
     def row_count(self) -> int:
+        """The runs and numbered batches that it keeps, which count towards OPEN_BATCHES_MAX."""
         return len(self.runs) // _RUN.size + len(self.batches)
 
     def ranges(self) -> Iterator[tuple[int, int, int]]:
@@ -98,9 +103,9 @@ class Transactions:
         self.open: dict[Key, OpenTransaction] = {}
         self.writing: dict[Key, OpenTransaction] = {}
         self.removals = 0
-        self._rows = 0  # of all open transactions
+        self._open_rows = 0  # the sum of `row_count` over all open transactions
         self._ended: OrderedDict[int, _Ended] = OrderedDict()  # by producer id, oldest first
-        self._forgotten_ms = -1  # the latest start of a transaction that was dropped from those
+        self._forgotten_start_ms = -1  # the latest start that was dropped from `_ended`, if any
         self._is_open_changed = False
         self._is_ended_changed = False
 
@@ -130,7 +135,7 @@ class Transactions:
         if self.has_ended((ref.producer_id, ref.number)):
             text = f"transaction {ref.number} of producer {ref.producer_id} has ended"
             return CommandRefused(Reason.TRANSACTION_NOT_OPEN, text)
-        if ref.started_ms <= self._forgotten_ms:
+        if ref.started_ms <= self._forgotten_start_ms:
             text = "the transaction is older than those that the partition remembers"
             return CommandRefused(Reason.TRANSACTION_NOT_OPEN, text)
         if len(self.open) >= OPEN_TRANSACTIONS_MAX:
@@ -139,7 +144,7 @@ class Transactions:
 
     def check_room(self) -> CommandRefused | None:
         """Returns None if another batch fits."""
-        if self._rows < OPEN_BATCHES_MAX:
+        if self._open_rows < OPEN_BATCHES_MAX:
             return None
         return CommandRefused(
             Reason.QUOTA,
@@ -187,7 +192,7 @@ class Transactions:
         self, transaction: OpenTransaction, reply: Appended, stored_bytes: int, number: int | None
     ) -> None:
         """Adds a stored batch. Its `number`, if it has one, identifies repeats."""
-        self._rows -= transaction.row_count
+        self._open_rows -= transaction.row_count
         first = reply.base_offset
         end = reply.base_offset + reply.record_count
         runs = transaction.runs
@@ -207,7 +212,7 @@ class Transactions:
                 reply.append_time_ms,
             )
         transaction.records += reply.record_count
-        self._rows += transaction.row_count
+        self._open_rows += transaction.row_count
         self._is_open_changed = True
 
     def end(
@@ -224,16 +229,20 @@ class Transactions:
         key = ref.producer_id, ref.number
         if (transaction := self.open.pop(key, None)) is not None:
             self.writing.pop(key, None)
-            self._rows -= transaction.row_count
+            self._open_rows -= transaction.row_count
             self._is_open_changed = True
             ref = transaction.ref
         last = self._ended.get(ref.producer_id)
         if last is None or last.number < ref.number:
+            # The entry also stands for the producer's earlier transactions.
+            latest_start_ms = max(ref.started_ms, last.started_ms if last else 0)
             # A start in the future would, once forgotten, refuse all transactions until then.
-            started_ms = min(max(ref.started_ms, last.started_ms if last else 0), wall_time_ms)
-            stored = (reply.base_offset, reply.record_count, reply.append_time_ms) if reply else ()
+            started_ms = min(latest_start_ms, wall_time_ms)
+            reply_fields = (
+                (reply.base_offset, reply.record_count, reply.append_time_ms) if reply else ()
+            )
             self._ended[ref.producer_id] = _Ended(
-                ref.number, started_ms, log_time_ms, is_committed, *stored
+                ref.number, started_ms, log_time_ms, is_committed, *reply_fields
             )
             self._ended.move_to_end(ref.producer_id)
             self._forget_old(log_time_ms)
@@ -241,19 +250,20 @@ class Transactions:
         return transaction
 
     def _forget_old(self, log_time_ms: int) -> None:
+        """Drops expired and surplus entries. The one just added is recent, and ends the loop."""
         while True:
             oldest = next(iter(self._ended.values()))
             is_recent = oldest.log_time_ms > log_time_ms - ENDED_MEMORY_MS
             if is_recent and len(self._ended) <= ENDED_PRODUCERS_MAX:
                 return
             self._ended.popitem(last=False)
-            self._forgotten_ms = max(self._forgotten_ms, oldest.started_ms)
+            self._forgotten_start_ms = max(self._forgotten_start_ms, oldest.started_ms)
 
     def correct_time(self, wall_time_ms: int) -> None:
         """Lowers the starts that a wrong clock has dated after the corrected wall time."""
         if self._ended:
-            self._forgotten_ms = min(self._forgotten_ms, wall_time_ms - ENDED_MEMORY_MS)
-            self._forgotten_ms = max(self._forgotten_ms, -1)
+            self._forgotten_start_ms = min(self._forgotten_start_ms, wall_time_ms - ENDED_MEMORY_MS)
+            self._forgotten_start_ms = max(self._forgotten_start_ms, -1)
             for producer_id, ended in self._ended.items():
                 if ended.started_ms > wall_time_ms:
                     self._ended[producer_id] = ended._replace(started_ms=wall_time_ms)
@@ -274,7 +284,7 @@ class Transactions:
             ]
             frozen.append((_OPEN_SEGMENT, partial(_encode_open, copies) if copies else None))
         if self._is_ended_changed:
-            head = _ENDED_HEAD.pack(self._forgotten_ms + 1, self.removals)
+            head = _ENDED_HEAD.pack(self._forgotten_start_ms + 1, self.removals)
             frozen.append((_ENDED_SEGMENT, partial(_encode_ended, head, list(self._ended.items()))))
         self._is_open_changed = False
         self._is_ended_changed = False
@@ -284,13 +294,13 @@ class Transactions:
         reader = SegmentReader(name, data)
         if name == _ENDED_SEGMENT:
             forgotten_end_ms, self.removals = reader.numbers(_ENDED_HEAD)
-            self._forgotten_ms = forgotten_end_ms - 1
+            self._forgotten_start_ms = forgotten_end_ms - 1
             self._ended = OrderedDict((row[0], _Ended(*row[1:])) for row in reader.rest(_ENDED))
         elif name == _OPEN_SEGMENT:
             self.open = {(one.ref.producer_id, one.ref.number): one for one in _decode_open(reader)}
             writing = (item for item in self.open.items() if item[1].runs)
             self.writing = dict(sorted(writing, key=lambda item: item[1].first_offset or 0))
-            self._rows = sum(one.row_count for one in self.open.values())
+            self._open_rows = sum(one.row_count for one in self.open.values())
         else:
             raise UnknownFormat(f"unknown segment {name!r}")
 
@@ -317,11 +327,12 @@ def _encode_open(transactions: list[OpenTransaction]) -> bytes:
 
 
 def _decode_open(reader: SegmentReader) -> Iterator[OpenTransaction]:
-    for producer_id, number, started_ms, *numbers, name, runs, batches in reader.rows(_OPEN):
-        ref = TransactionRef(producer_id, number, started_ms, reader.text(name))
-        transaction = OpenTransaction(ref, *numbers)
-        transaction.runs += reader.take(runs)
-        rows = _BATCH.iter_unpack(reader.take(batches * _BATCH.size))
+    for head in reader.rows(_OPEN):
+        producer_id, number, started_ms, *fields, name_bytes, run_bytes, batch_count = head
+        ref = TransactionRef(producer_id, number, started_ms, reader.text(name_bytes))
+        transaction = OpenTransaction(ref, *fields)
+        transaction.runs += reader.take(run_bytes)
+        rows = _BATCH.iter_unpack(reader.take(batch_count * _BATCH.size))
         transaction.batches = {row[0]: row[1:] for row in rows}
         yield transaction
 

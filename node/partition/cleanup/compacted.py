@@ -8,6 +8,8 @@ or neighbouring chunks without survivors. The length of its `packed` bytes tells
 - CHUNK_OFFSETS / 8: a bitmap of the removed offsets;
 - odd: a tag and four bytes per removed run, as aborted transactions leave them;
 - otherwise: two bytes per removed offset, or per survivor if those are fewer.
+
+A *survivor* is an offset that is not removed. Ranges include `first` and exclude `end`.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ STATE_BYTES_MAX = 16 << 20
 ABORTED_BYTES_MAX = 64 << 20
 _PIECE_BYTES = 400  # the memory of a piece without its offsets
 
-_FULL = run_bits(0, CHUNK_OFFSETS)
+_WHOLE_CHUNK = run_bits(0, CHUNK_OFFSETS)
 _LISTED_MAX = CHUNK_OFFSETS // 16  # a longer list of offsets is larger than the bitmap
 _RUN = struct.Struct("<HH")  # the first and the end place of a run within its chunk
 _RUNS_TAG = b"r"  # precedes a list of runs, whose length is therefore odd
 _RUNS_BYTES_MAX = 128 * _RUN.size
 _PIECE = b"compacted/%016x"
 _SERIAL = b"compacted/serial"
-_PIECE_HEAD = struct.Struct("<QQQQQH")
+_PIECE_HEAD = struct.Struct("<QQQQQH")  # the numbers of a _Piece, and the length of `packed`
 _SERIAL_LAYOUT = struct.Struct("<Q")
 _first = attrgetter("first")
 _end = attrgetter("end")
@@ -56,6 +58,7 @@ class _Piece(NamedTuple):
 
     @property
     def is_full(self) -> bool:
+        """Whether all its offsets are removed."""
         return self.records == self.end - self.first
 
     def records_from(self, offset: int) -> int:
@@ -74,17 +77,21 @@ class CompactedOffsets:
 
     def __init__(self) -> None:
         self.serial = 0
-        self._pieces: list[_Piece] = []
-        self._totals = [(0, 0)]  # cached records and bytes before each of the first pieces
-        self._size_bytes = 0
-        self._changed: dict[int, _Piece | None] = {}  # by first offset
-        self._stored_serial = 0
+        self._pieces: list[_Piece] = []  # sorted and disjoint
+        # Item i has the records and bytes of `_pieces[:i]`. A change truncates the list, and
+        # `above` completes it again.
+        self._totals = [(0, 0)]
+        self._size_bytes = 0  # the estimated memory of the pieces
+        # The changes since the last checkpoint, by first offset. None deletes a piece's segment.
+        self._changed: dict[int, _Piece | None] = {}
+        self._stored_serial = 0  # `serial` in the last checkpoint
 
     def __bool__(self) -> bool:
         return bool(self._pieces)
 
     @property
     def is_full(self) -> bool:
+        """Whether the set has reached its memory limit."""
         return self._size_bytes >= STATE_BYTES_MAX
 
     @property
@@ -108,16 +115,16 @@ class CompactedOffsets:
 
     def skip(self, offset: int) -> int:
         """Returns the first offset from `offset` on that is not removed."""
-        while (piece := self._holding(offset)) is not None:
-            if kept := _kept(piece) >> (offset - piece.first):
+        while (piece := self._piece_at(offset)) is not None:
+            if kept := _survivors(piece) >> (offset - piece.first):
                 return offset + first_bit(kept)
             offset = piece.end
         return offset
 
     def skip_back(self, offset: int) -> int:
         """Returns the last offset up to `offset` that is not removed, or -1."""
-        while (piece := self._holding(offset)) is not None:
-            kept = _kept(piece)
+        while (piece := self._piece_at(offset)) is not None:
+            kept = _survivors(piece)
             if kept:
                 kept &= run_bits(0, offset + 1 - piece.first)
             if kept:
@@ -170,8 +177,8 @@ class CompactedOffsets:
             return
         gaps = (run_bits(0, end - first) & ~kept) << (first % CHUNK_OFFSETS)
         for base in range(first - first % CHUNK_OFFSETS, end, CHUNK_OFFSETS):
-            if gaps & _FULL:
-                self._add(base, gaps & _FULL, 0)
+            if gaps & _WHOLE_CHUNK:
+                self._add(base, gaps & _WHOLE_CHUNK, 0)
             gaps >>= CHUNK_OFFSETS
 
     def _add(self, base: int, bits: int, stored_bytes: int) -> None:
@@ -219,9 +226,9 @@ class CompactedOffsets:
         if not (indexes := self._overlapping(first, end)):
             return 0
         old = self._pieces[indexes.start : indexes.stop]
-        kept = _part(old[0], old[0].first, first) + _part(old[-1], end, old[-1].end)
+        kept = _slice(old[0], old[0].first, first) + _slice(old[-1], end, old[-1].end)
         if len(kept) > 1 and len(old) == 1:
-            kept = _without_shared_chunk(kept)
+            kept = _unite_split_chunk(kept)
         self._replace(indexes, kept)
         return sum(piece.stored_bytes for piece in old) - sum(piece.stored_bytes for piece in kept)
 
@@ -245,7 +252,7 @@ class CompactedOffsets:
         begin = bisect_right(self._pieces, first, key=_end)
         return range(begin, bisect_left(self._pieces, end, begin, key=_first))
 
-    def _holding(self, offset: int) -> _Piece | None:
+    def _piece_at(self, offset: int) -> _Piece | None:
         at = bisect_right(self._pieces, offset, key=_first)
         return self._pieces[at - 1] if at and offset < self._pieces[at - 1].end else None
 
@@ -291,7 +298,7 @@ def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
     if _LISTED_MAX <= records <= CHUNK_OFFSETS - _LISTED_MAX:
         packed = bits.to_bytes(CHUNK_OFFSETS // 8, "little")
     else:
-        places = offsets_of(0, bits if records < _LISTED_MAX else bits ^ _FULL)
+        places = offsets_of(0, bits if records < _LISTED_MAX else bits ^ _WHOLE_CHUNK)
         packed = struct.pack(f"<{len(places)}H", *places)
     return _Piece(base, base + CHUNK_OFFSETS, records, stored_bytes, serial, packed)
 
@@ -301,9 +308,11 @@ def _with_run(chunk: _Piece, first: int, end: int) -> bytes:
     first = first - chunk.first
     end = end - chunk.first
     packed = chunk.packed
-    if not chunk.records or (len(packed) % 2 and len(packed) < _RUNS_BYTES_MAX):
+    is_run_list = len(packed) % 2 == 1
+    if not chunk.records or (is_run_list and len(packed) < _RUNS_BYTES_MAX):
         return (packed or _RUNS_TAG) + _RUN.pack(first, end)
-    is_bitmap = len(packed) == CHUNK_OFFSETS // 8  # Each version would only fill the cache.
+    # A bitmap is read directly: it is about to change, and would only fill `_unpack`'s cache.
+    is_bitmap = len(packed) == CHUNK_OFFSETS // 8
     bits = int.from_bytes(packed, "little") if is_bitmap else _unpack(packed, chunk.records)
     return (bits | run_bits(first, end - first)).to_bytes(CHUNK_OFFSETS // 8, "little")
 
@@ -316,12 +325,12 @@ def _unpack(packed: bytes, records: int) -> int:
     if len(packed) % 2:
         return sum(run_bits(first, end - first) for first, end in _RUN.iter_unpack(packed[1:]))
     listed = bits_at(struct.unpack(f"<{len(packed) // 2}H", packed), CHUNK_OFFSETS)
-    return listed if records < _LISTED_MAX else listed ^ _FULL
+    return listed if records < _LISTED_MAX else listed ^ _WHOLE_CHUNK
 
 
-def _kept(piece: _Piece) -> int:
+def _survivors(piece: _Piece) -> int:
     """Returns the bits of the surviving offsets."""
-    return 0 if piece.is_full else _unpack(piece.packed, piece.records) ^ _FULL
+    return 0 if piece.is_full else _unpack(piece.packed, piece.records) ^ _WHOLE_CHUNK
 
 
 def _can_join(low: _Piece, high: _Piece) -> bool:
@@ -334,7 +343,7 @@ def _joined(low: _Piece, high: _Piece) -> _Piece:
     return _Piece(low.first, high.end, low.records + high.records, stored_bytes, serial)
 
 
-def _part(piece: _Piece, first: int, end: int) -> list[_Piece]:
+def _slice(piece: _Piece, first: int, end: int) -> list[_Piece]:
     """Returns the pieces that describe the offsets of `piece` from `first` to `end`."""
     parts = []
     while first < end:
@@ -344,13 +353,13 @@ def _part(piece: _Piece, first: int, end: int) -> list[_Piece]:
             parts.append(_Piece(first, stop, stop - first, piece.share(stop - first), piece.serial))
         else:
             stop = min(end, base + CHUNK_OFFSETS)
-            if bits := run_bits(first - base, stop - first) & ~_kept(piece):
+            if bits := run_bits(first - base, stop - first) & ~_survivors(piece):
                 parts.append(_chunk(base, bits, piece.share(bits.bit_count()), piece.serial))
         first = stop
     return parts
 
 
-def _without_shared_chunk(pieces: list[_Piece]) -> list[_Piece]:
+def _unite_split_chunk(pieces: list[_Piece]) -> list[_Piece]:
     """Unites the two sides of a chunk whose middle was discarded."""
     united = pieces[:1]
     for piece in pieces[1:]:

@@ -3,6 +3,9 @@
 The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/route`, `/rows/<block>`,
 `/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed ones are written, so a
 lease that lasts for hours is written once.
+
+`freeze` returns each changed segment with a function that encodes it later, or with None if the
+checkpoint must delete it.
 """
 
 from __future__ import annotations
@@ -56,10 +59,10 @@ class Queues:
     def __init__(self, context: QueueContext) -> None:
         self.context = context
         self.changes = 0  # counts the queues opened and dropped since this replica started
-        self._queues: dict[int, Queue] = {}
-        self._numbers: dict[str, int] = {}
-        self._stored: dict[bytes, None] = {}  # the segments in the checkpoint
-        self._dropped: dict[bytes, None] = {}  # those that the next checkpoint deletes
+        self._queues: dict[int, Queue] = {}  # by number, which is never 0
+        self._numbers: dict[str, int] = {}  # by subscription id
+        self._stored_segments: dict[bytes, None] = {}  # the names in the checkpoint
+        self._segments_to_delete: dict[bytes, None] = {}  # those of dropped queues
 
     def __iter__(self) -> Iterator[Queue]:
         return iter(self._queues.values())
@@ -82,7 +85,8 @@ class Queues:
         index: int,
         count_max: int = QUEUES_MAX,
     ) -> QueueOpened | CommandRefused:
-        """Applies the OpenQueue command at log index `index`."""
+        """Applies the OpenQueue command at log index `index`. An existing queue stays as it is. A
+        new one starts at offset `position`, and with the `exclusive` session if one is given."""
         queue = self.get(subscription_id)
         if queue is None:
             if len(self._queues) >= count_max:
@@ -104,7 +108,9 @@ class Queues:
         del self._queues[number]
         self.changes += 1
         prefix = _PREFIX + b"%016x/" % number
-        self._dropped.update((name, None) for name in self._stored if name.startswith(prefix))
+        self._segments_to_delete.update(
+            (name, None) for name in self._stored_segments if name.startswith(prefix)
+        )
         return True
 
     def skip_ids(self, count: int) -> None:
@@ -122,9 +128,10 @@ class Queues:
         return taken
 
     def dead_letter_offsets(self, machine_version: int) -> list[int]:
-        """Returns the sorted offsets of all pending dead letters."""
+        """Returns the sorted offsets of the pending dead letters, whose batches must be kept."""
         rows = [row for queue in self for row in queue.dead_letters.values()]
-        if machine_version < features.LETTERS_ACROSS_BATCHES:  # One record protects a row's batch.
+        if machine_version < features.LETTERS_ACROSS_BATCHES:
+            # A row then lies within one batch, so its first record is enough.
             return sorted(row.base_offset + first_bit(row.bits) for row in rows)
         return sorted(n for row in rows for n in offsets_of(row.base_offset, row.bits))
 
@@ -141,20 +148,20 @@ class Queues:
                 queue.ids.changed_blocks.update((n // ROWS_PER_BLOCK, None) for n in table)
 
     def freeze(self) -> list[FrozenSegment]:
-        frozen: list[FrozenSegment] = [(name, None) for name in self._dropped]
-        self._dropped = {}
+        frozen: list[FrozenSegment] = [(name, None) for name in self._segments_to_delete]
+        self._segments_to_delete = {}
         for queue in self:
-            frozen += _freeze(queue, self._stored)
-        for name, make in frozen:
-            if make is None:
-                self._stored.pop(name, None)
+            frozen += _freeze(queue, self._stored_segments)
+        for name, encode in frozen:
+            if encode is None:
+                self._stored_segments.pop(name, None)
             else:
-                self._stored[name] = None
+                self._stored_segments[name] = None
         return frozen
 
     def restore(self, name: bytes, data: bytes) -> None:
         """Loads one segment. They arrive sorted by name, so `core` is a queue's first."""
-        self._stored[name] = None
+        self._stored_segments[name] = None
         number_part, _, rest = name.removeprefix(_PREFIX).partition(b"/")
         kind, _, block = rest.partition(b"/")
         number = int(number_part, 16)
@@ -190,6 +197,8 @@ class Queues:
 
 
 def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
+    """Returns a queue's changed segments, and clears its change marks. `stored` has the names of
+    the segments in the checkpoint."""
     if not queue.has_changed:
         return []
     prefix = _PREFIX + b"%016x/" % queue.number
@@ -229,12 +238,12 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
 
 def _changed_rows(queue: Queue) -> dict[int, list[tuple[int, Row]]]:
     """Returns the current rows of each changed block."""
-    found: dict[int, list[tuple[int, Row]]] = {block: [] for block in queue.ids.changed_blocks}
+    by_block: dict[int, list[tuple[int, Row]]] = {block: [] for block in queue.ids.changed_blocks}
     for table in queue.tables:
         for row_id, row in table.items():
-            if (rows := found.get(row_id // ROWS_PER_BLOCK)) is not None:
+            if (rows := by_block.get(row_id // ROWS_PER_BLOCK)) is not None:
                 rows.append((row_id, row))
-    return found
+    return by_block
 
 
 def _restore_row(queue: Queue, row_id: int, row: Row) -> None:
@@ -259,12 +268,12 @@ def _encode_core(queue: Queue) -> bytes:
 
 
 def _decode_core(reader: SegmentReader, number: int, context: QueueContext) -> Queue:
-    floor, cursor, seeks, *counters, id_bytes, cancelled = reader.numbers(_CORE)
+    floor, cursor, seeks, *counters, id_bytes, cancelled_count = reader.numbers(_CORE)
     queue = Queue(number, reader.text(id_bytes), floor, context)
     queue.cursor = cursor
     queue.seeks = seeks
     queue.next_id, queue.dead_letters.next_number, queue.sessions.next_number = counters
     numbers = [n for (n,) in reader.rest(_NUMBER)]
-    queue.cancelled = dict.fromkeys(numbers[:cancelled])
-    queue.leases.recently_settled = dict.fromkeys(numbers[cancelled:])
+    queue.cancelled = dict.fromkeys(numbers[:cancelled_count])
+    queue.leases.recently_settled = dict.fromkeys(numbers[cancelled_count:])
     return queue

@@ -228,6 +228,7 @@ def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
     and the end number of each run in turn."""
     bits = 0
     counted = row.bits | row.gaps
+    # Runs start at even indexes, so round down to one.
     begin = bisect_right(bounds, row.first_number) // 2 * 2
     for at in range(begin, bisect_left(bounds, row.end_number), 2):
         skipped = bounds[at] - row.first_number
@@ -332,7 +333,8 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
                 second = row.lease_id
         history = row.history
         kind |= _HAS_ATTEMPTS if history.attempts else 0
-        kind |= _WAS_LOST * history.was_lost | _IS_SUSPECT * history.is_suspect
+        kind |= _WAS_LOST if history.was_lost else 0
+        kind |= _IS_SUSPECT if history.is_suspect else 0
         kind |= _HAS_DELIVERY_TIMES if history.delivered_at_ms else 0
         deadlines = _encode_deadlines(row) if type(row) is Lease else b""
         kind |= _HAS_DEADLINES if deadlines else 0
@@ -445,7 +447,8 @@ def _decode_deadlines(reader: SegmentReader) -> tuple[int, tuple[tuple[int, int]
     for _ in range(1 + reader.take(1)[0]):
         at_ms, size = reader.numbers(_DEADLINE)
         groups.append((at_ms, int.from_bytes(reader.take(size), "little")))
-    return groups[0][1], tuple(groups[1:])
+    _, expired = groups[0]
+    return expired, tuple(groups[1:])
 
 
 def _encode_attempts(attempts: Sequence[FailedAttempt]) -> Iterator[bytes]:

@@ -1,5 +1,8 @@
 """Holds the sessions of one queue and each kind of its rows, in separate tables.
 
+A *row* is a set of records in the same state: bit i of its `bits` stands for the record at
+`base_offset` + i. Checkpoints store rows in *blocks* of ROWS_PER_BLOCK consecutive ids.
+
 A table is a dict, so that the queue's leader reads it without a Python call. Change it only through
 the methods defined here, which maintain its totals, its indexes and the checkpoint's change marks.
 """
@@ -66,7 +69,8 @@ class SessionTable(dict[int, rows.Session]):
         self.has_changed = True
 
     def record_presence(self, column: tuple[int, ...], *, had_consumer: bool) -> None:
-        """Applies `QueueTurn.presence` and `QueueTurn.had_consumer`."""
+        """Applies `QueueTurn.presence` and `QueueTurn.had_consumer`. The column has three values
+        for each session: its number, how many consumers share it, and whether it is exclusive."""
         self.had_consumer |= had_consumer
         self.has_changed = True
         values = iter(column)
@@ -282,7 +286,8 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
     def below(
         self, number: int, spared: Sequence[int]
     ) -> Iterator[tuple[int, rows.DeadLetters, int]]:
-        """Yields the id, row and bits of the letters below a number, except the `spared` runs."""
+        """Yields the id, row and bits of the letters below a number. It leaves out the ranges in
+        `spared`, which has the first and the end number of each in turn."""
         for row_id, row in self.items():
             if row.first_number >= number:
                 return
@@ -294,7 +299,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
 
     @property
     def given_up_records(self) -> int:
-        """How many records have ever got a number."""
+        """How many records have ever got a number. The modulo discounts `skip_numbers`."""
         return (self.next_number - 1) % SKIPPED_LETTER_NUMBERS
 
     def skip_numbers(self, *, includes_pending: bool) -> None:
@@ -323,9 +328,10 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         if not rest:
             del self[row_id]
             return
-        # The others keep their numbers: removed records raise `first_number` or become gaps.
-        gone = row.gaps | bits
-        earlier = gone & run_bits(0, first_bit(rest))
-        gaps = (gone ^ earlier) & run_bits(0, rest.bit_length())
-        first_number = row.first_number + earlier.bit_count()
+        # The remaining letters keep their numbers. Removed ones before them raise `first_number`,
+        # and those between them become gaps.
+        removed = row.gaps | bits
+        removed_before = removed & run_bits(0, first_bit(rest))
+        gaps = (removed ^ removed_before) & run_bits(0, rest.bit_length())
+        first_number = row.first_number + removed_before.bit_count()
         self[row_id] = replace(row, bits=rest, first_number=first_number, gaps=gaps)

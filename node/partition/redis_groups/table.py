@@ -5,6 +5,9 @@ deliveries, must keep their ids after their records are gone, and are listed and
 order, so they are stored in columns. Commands change a whole chunk with a few bit operations.
 `chunk.py` defines chunks, rows, bitmaps and stamps. A chunk's key is offset // CHUNK_OFFSETS.
 
+An entry *holds* its record while it is the lease on it; it can stay pending after the record is
+gone. An entry's id is `ms << 64 | seq`.
+
 An entry is staged while an open transaction acknowledges it. It stays pending until the commit.
 
 The table also counts the entries of each consumer. That visits every entry, so a restore or a large
@@ -59,6 +62,7 @@ class PendingTable:
         self._chunks: dict[int, Chunk] = {}  # by key
         self._keys: list[int] = []  # sorted
         self._changed: dict[int, None] = {}  # since the last checkpoint
+        # The bitmaps of one chunk are disjoint, so their sum is their union.
         self._staged_bits: dict[int, dict[int, int]] = {}  # by key and transaction
         # XSETID can lower the ids after a trim. A search among such ids must not meet removed
         # rows, because replicas drop those at different times and would find different entries.
@@ -182,11 +186,12 @@ class PendingTable:
         chunk = self._chunks.get(key)
         bit = 1 << place
         if chunk and chunk.bits & bit and key not in self._staged_bits:
-            _add(self._by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
+            _add_counts(self._by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
             self.set_held(chunk, chunk.held | bit if entry.holds else chunk.held & ~bit)
         else:
             chunk = self._chunk_for(entry.offset, entry.id)
-            self._write(chunk, bit, [[value] for value in entry[:-1]], entry.holds)
+            columns = [[value] for value in entry[:-1]]  # Every field but `holds` has a column.
+            self._write(chunk, bit, columns, entry.holds)
 
     def add_delivered(
         self, offsets: list[int], ms: list[int], seq: list[int], consumer: int, stamp: int
@@ -199,10 +204,15 @@ class PendingTable:
             bits = bitmap(chunk.base, offsets[first:end])
             if chunk.between(offsets[first], offsets[end - 1]) & ~bits:  # Others lie in between.
                 for at in range(first, end):
-                    self.put(Pending(offsets[at], ms[at], seq[at], consumer, stamp, 1, 1))
+                    self.put(
+                        Pending(
+                            offsets[at], ms[at], seq[at], consumer, stamp, deliveries=1, holds=1
+                        )
+                    )
             else:
-                own = [offsets[first:end], ms[first:end], seq[first:end]]
-                self._write(chunk, bits, [*own, [consumer], [stamp], [1]], 1)
+                per_entry = [offsets[first:end], ms[first:end], seq[first:end]]
+                common = [[consumer], [stamp], [1]]  # The last is the delivery count.
+                self._write(chunk, bits, [*per_entry, *common], holds=1)
             first = end
 
     def remove_ids(self, ms: Sequence[int], seq: Sequence[int]) -> int:
@@ -309,9 +319,9 @@ class PendingTable:
                 targets.append((self.staged[transaction].by_consumer, staged & bits))
         for counts, own in targets:
             if defers and own.bit_count() > 1:
-                self._deferred.append(partial(_add, counts, chunk.owners_later(own), sign))
+                self._deferred.append(partial(_add_counts, counts, chunk.owners_later(own), sign))
             else:
-                _add(counts, chunk.owners(own), sign)
+                _add_counts(counts, chunk.owners(own), sign)
 
     def _run_deferred(self, count: int = 2) -> None:
         """Applies the oldest deferred changes. Every operation that can lead to one applies two,
@@ -342,10 +352,10 @@ class PendingTable:
         acks.stored.staged_offsets.extend(offsets_of(key * CHUNK_OFFSETS, bits))
         acks.stored.staged_transactions.extend([transaction] * bits.bit_count())
         if (chunk := self._chunks.get(key)) and chunk.bits & bits:
-            _add(acks.by_consumer, chunk.owners(chunk.bits & bits), 1)
+            _add_counts(acks.by_consumer, chunk.owners(chunk.bits & bits), 1)
 
     def end_transaction(self, transaction: int, *, is_committed: bool) -> int:
-        """Returns the number of entries that it has removed."""
+        """Unstages a transaction's entries. A commit removes them, and returns their number."""
         acks = self.staged.pop(transaction)
         count = 0
         for key in sorted(acks.keys):
@@ -356,7 +366,9 @@ class PendingTable:
                 count += self._clear(chunk, chunk.bits & bits)
         if is_committed:
             # Deferred changes to the transaction's own counts must come first.
-            self._deferred.append(partial(_add, self._by_consumer, acks.by_consumer.items(), -1))
+            self._deferred.append(
+                partial(_add_counts, self._by_consumer, acks.by_consumer.items(), -1)
+            )
             self._run_deferred()
         return count
 
@@ -386,7 +398,8 @@ class PendingTable:
         self.held += chunk.held.bit_count()
 
 
-def _add(counts: dict[int, int], changes: Iterable[tuple[int, int]], sign: int) -> None:
+def _add_counts(counts: dict[int, int], changes: Iterable[tuple[int, int]], sign: int) -> None:
+    """Adds `sign` times each (consumer, count) to `counts`, and drops those that reach 0."""
     for consumer, change in changes:
         if count := counts.pop(consumer, 0) + sign * change:
             counts[consumer] = count
