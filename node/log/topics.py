@@ -3,11 +3,13 @@
 A topic is *dedicated* if each partition has its own Raft group, or *shared* if its only partition
 lives in a group with many others. A topic that wants more replicas than the cluster has nodes
 stores that *pending* factor, and gets it when nodes are added.
+
+Some changes first *move* a shared topic to a group of its own; see `_needs_own_group`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -199,7 +201,7 @@ class AdminTopics:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
         name = _managed_name(request.name)
-        topic_id = _topic_id(request)
+        topic_id = _requested_topic_id(request)
         await self.access.current(deadline)
         await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
@@ -226,7 +228,8 @@ class AdminTopics:
             await self.growth.grow(topic, partitions, deadline)
         topic = self.access.replicated_topic_here(name, topic_id)
         return pb.AlterTopicResponse(
-            topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
+            topic=topic_info(topic),
+            operation_id=reply.operation_id or self._replication_operation(topic),
         )
 
     async def _activate(self, topic: Topic, deadline: Deadline) -> None:
@@ -234,7 +237,7 @@ class AdminTopics:
         command = t.ActivateTopic(topic_id=topic.topic_id)
         await self.access.command(lambda: command, c.Done, deadline)
 
-    def _moving(self, topic: Topic) -> str | None:
+    def _replication_operation(self, topic: Topic) -> str | None:
         """Returns the running operation that changes the topic's replication, which an earlier
         attempt may have started."""
         for row in self.access.catalog.running_operations():
@@ -279,20 +282,7 @@ class AdminTopics:
             new.feature_level = self._feature_level
         problems = violations(new, feature_level_max=self._feature_level)
         named_fields = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
-        for field in named_fields if topic.is_internal else ():
-            if field != "replication_factor":
-                problems.append((f"config.{field}", "cannot be changed in an internal topic"))
-        if new.placement == pb.PLACEMENT_SHARED and not (topic.is_shared or topic.founders):
-            problems.append(("config.placement", "a dedicated topic cannot become shared"))
-        if new.partitions < topic.partitions:
-            problems.append(("config.partitions", f"may only rise, from {topic.partitions}"))
-        if new.partitions > topic.partitions == 1 and name.endswith(f"/{RETAINED_TOPIC}"):
-            problems.append(("config.partitions", "must be 1 for retained MQTT messages"))
-        if new.partitions > topic.partitions == 1 and f"/{SESSION_QUEUE_PREFIX}" in name:
-            problems.append(("config.partitions", "must be 1 for an MQTT session"))
-        level = with_defaults(old).feature_level
-        if new.feature_level < level:
-            problems.append(("config.feature_level", f"may only rise, from {level}"))
+        problems += _forbidden_changes(name, topic, old, new, named_fields)
         _refuse_violations(problems)
         if new.partitions > topic.partitions:
             for row in self.access.catalog.subscriptions_of(topic.number):
@@ -306,9 +296,8 @@ class AdminTopics:
         if sets_factor and factor < (least := topic_factor(self.access.catalog, topic)):
             _refuse_violations([("config.replication_factor", f"a policy requires {least}")])
         pending = _pending_default(new, factor) if sets_factor else pending_factor(topic)
-        keeps_settings = topic.mirror and list(named_fields) == [
-            "replication_factor"
-        ]  # the source's
+        # A mirror's settings are those of its source, and only the factor is its own.
+        keeps_settings = topic.mirror and list(named_fields) == ["replication_factor"]
         settings = stored_settings(new, self._feature_level, pending)
         command = t.AlterTopic(
             topic_id=topic.topic_id,
@@ -327,7 +316,7 @@ class AdminTopics:
         holds the shared groups, only the contents of the lost groups are deleted."""
         deadline = Deadline.of(call)
         name = _managed_name(request.name)
-        topic_id = _topic_id(request)
+        topic_id = _requested_topic_id(request)
         await self.access.current(deadline)
         catalog = self.access.catalog
         is_gone = catalog.topic_by_name(name) is None
@@ -357,8 +346,31 @@ class AdminTopics:
         )
 
 
-def _topic_id(request: pb.AlterTopicRequest | pb.DeleteTopicRequest) -> str | None:
+def _requested_topic_id(request: pb.AlterTopicRequest | pb.DeleteTopicRequest) -> str | None:
     return request.topic_id if request.HasField("topic_id") else None
+
+
+def _forbidden_changes(
+    name: str, topic: Topic, old: pb.TopicConfig, new: pb.TopicConfig, named_fields: Iterable[str]
+) -> list[tuple[str, str]]:
+    """Returns the field and the reason of each change that this topic does not allow."""
+    problems: list[tuple[str, str]] = []
+    for field in named_fields if topic.is_internal else ():
+        if field != "replication_factor":
+            problems.append((f"config.{field}", "cannot be changed in an internal topic"))
+    if new.placement == pb.PLACEMENT_SHARED and not (topic.is_shared or topic.founders):
+        problems.append(("config.placement", "a dedicated topic cannot become shared"))
+    if new.partitions < topic.partitions:
+        problems.append(("config.partitions", f"may only rise, from {topic.partitions}"))
+    grows_from_one = new.partitions > topic.partitions == 1
+    if grows_from_one and name.endswith(f"/{RETAINED_TOPIC}"):
+        problems.append(("config.partitions", "must be 1 for retained MQTT messages"))
+    if grows_from_one and f"/{SESSION_QUEUE_PREFIX}" in name:
+        problems.append(("config.partitions", "must be 1 for an MQTT session"))
+    level = with_defaults(old).feature_level
+    if new.feature_level < level:
+        problems.append(("config.feature_level", f"may only rise, from {level}"))
+    return problems
 
 
 def _refuse_violations(problems: list[tuple[str, str]]) -> None:
@@ -394,7 +406,7 @@ def _managed_name(name: str) -> str:
 def _needs_own_group(
     topic: Topic, command: t.AlterTopic, partitions: int, request: pb.AlterTopicRequest
 ) -> bool:
-    """Returns whether an alteration has to wait for the topic's move."""
+    """Returns whether the topic must finish moving to a dedicated group before this change."""
     paths = request.update_mask.paths
     is_asked = request.config.placement == pb.PLACEMENT_DEDICATED and (
         not paths or "placement" in paths

@@ -3,6 +3,10 @@
 A *shipment* is the batch in flight. An *identity* is a producer id with its next sequence number,
 by which the partition recognizes a repeated batch. The cycle is `_advance`, `_store`, `_send`, and
 then `_stored` or `_refused`.
+
+Before `_store`, a batch may wait for three things: for the node's FanOutWindow if it has only
+copies of wide fan-outs, for memory in the sending budget, and briefly for more records, which is
+called *gathering*.
 """
 
 from __future__ import annotations
@@ -137,10 +141,10 @@ class PartitionBatcher:
         self._producer_id = 0  # 0 means that the next batch needs a new one
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
-        self._checked: _Shipment | None = None  # see _check_slowly
+        self._checked: _Shipment | None = None  # validated by `_check_slowly`, for `_store`
         self._offered: tuple[_Shipment, ProducedBatch] | None = None  # in the send queue
         self._is_waiting_for_disk = False
-        self._gathering: asyncio.Handle | None = None  # see `_gather`
+        self._gathering: asyncio.Handle | None = None  # the timer that ends the gathering
         self._expected = 0  # the number of records that end the gathering
         self._loop = asyncio.get_running_loop()
 

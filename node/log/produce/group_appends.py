@@ -1,7 +1,8 @@
 """Appends the copies of a fan-out to many topics of one shared Raft group, with one log entry.
 
 `host` is the replica of that group, and each topic is an *instance* in it. The entry also stores a
-*receipt*, from which a repeated request is answered.
+*receipt*, from which a repeated request is answered. An idle instance is *parked*: it is only on
+disk. A copy is appended to it there if possible, and otherwise the instance is loaded first.
 
 A request handles only what succeeds. Its response lists the other copies without a reason, and the
 sender offers those to their topics one by one. Refusals, divided batches and the dead letters of
@@ -56,7 +57,7 @@ COPIES_MAX = 128
 COPIED_BYTES_MAX = 4 << 20
 _TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 8
-_KEPT_BYTES_MAX = 64 << 10  # of the latest valid batch
+_CACHED_BYTES_MAX = 64 << 10  # of the latest valid batch
 _fields_of = attrgetter(*Append.__match_args__)  # `replace` copies several times more slowly.
 
 _Reply = Appended | AppendedInPart | CommandRefused
@@ -81,9 +82,10 @@ class GroupAppender:
         self._node = node
         self._router = node.router
         self._catalog = node.router.catalog
-        self._serving: set[tuple[int, int, int]] = set()  # group, term and producer id
+        # The group, term and producer id of each request whose entry is not yet applied or lost.
+        self._serving: set[tuple[int, int, int]] = set()
         # The last validated batch, by bytes and topic settings. A fan-out sends it to each group.
-        self._latest: dict[tuple[bytes, bytes], Append] = {}
+        self._last_validated: dict[tuple[bytes, bytes], Append] = {}
         self._operation = node.router.offer("shared.append_copies", self._serve, changes=True)
 
     async def append(
@@ -95,8 +97,9 @@ class GroupAppender:
     async def _serve(
         self, host: LocalReplica, request: pb.AppendCopiesRequest
     ) -> pb.AppendCopiesResponse:
+        """Stores the copies unless the request is a repeat, and answers from the receipt."""
         _check_request(host, request)
-        # This precedes any refusal, since that attempt is stored even if its producer has expired.
+        # An attempt in flight is stored even if its producer has expired, so refuse nothing yet.
         if (host.group_id, host.store.leader_term, request.producer_id) in self._serving:
             raise LeaderNotReady("an earlier attempt is in flight")
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
@@ -151,7 +154,7 @@ class GroupAppender:
         self, host: LocalReplica, request: pb.AppendCopiesRequest
     ) -> list[_Copy]:
         """Validates each batch once for all topics with the same settings."""
-        checked: dict[tuple[int, bytes], Append | None] = {}
+        checked: dict[tuple[int, bytes], Append | None] = {}  # by batch index and topic settings
         check = (
             partial(_check_letters, request.origin) if request.HasField("origin") else self._check
         )
@@ -167,13 +170,14 @@ class GroupAppender:
             if key not in checked:
                 checked[key] = await check(topic, batches[batch_place])
             if (append := checked[key]) is not None:
-                copies.append(_Copy(place, number, group_id, Append(*_fields_of(append))))
+                own_append = Append(*_fields_of(append))  # Each topic sets its stamp and leases.
+                copies.append(_Copy(place, number, group_id, own_append))
         return _in_transaction(request, copies) if request.transaction else copies
 
     async def _check(self, topic: Topic, data: bytes) -> Append | None:
         """Returns None unless the batch is valid, and fits into one command."""
-        is_small = len(data) <= _KEPT_BYTES_MAX
-        cached = self._latest.get((data, topic.settings)) if is_small else None
+        is_small = len(data) <= _CACHED_BYTES_MAX
+        cached = self._last_validated.get((data, topic.settings)) if is_small else None
         if cached is not None:
             return cached
         batch = ProducedBatch(
@@ -195,7 +199,7 @@ class GroupAppender:
         if batch.append is None or not all(batch.append.dedup_ids):
             return None  # Storing a part of it would make the sender repeat the others.
         if is_small:
-            self._latest = {(data, topic.settings): batch.append}
+            self._last_validated = {(data, topic.settings): batch.append}
         return batch.append
 
     async def _prepare(self, host: LocalReplica, term: int, copies: list[_Copy]) -> None:
@@ -206,6 +210,7 @@ class GroupAppender:
         to_load = self._prepare_parked(host, term, copies)
         unloaded = [copy for copy in to_load if copy.number not in shared.held]
         if len(unloaded) > _LOADS_PER_STEP:
+            # Loading this many yields to the event loop, so the commands must be built again.
             async for copy in PacedItems(unloaded, _LOADS_PER_STEP):
                 self._load(shared, copy)
             to_load = self._prepare_parked(host, term, copies)
@@ -262,6 +267,7 @@ class GroupAppender:
         return InstanceCommand(local.topic, append, codec.encode_append(append, omits_batch=True))
 
     def _count(self, copies: list[_Copy], replies: list[_Reply], begun_at: float) -> None:
+        """Updates the produce metrics."""
         counters = self._node.counters
         counters.produce_requests += 1
         counters.produce_seconds.observe(asyncio.get_running_loop().time() - begun_at)

@@ -3,6 +3,10 @@
 A topic gets the records of a node either from here or from its `PartitionBatcher`, and never from
 both at once. Its copies wait here until that batcher is idle. They are *diverted* to the batcher
 if the leader has not stored them, or if a record for this topic alone follows them.
+
+`GroupBatcher.add` puts the copies of one fan-out into the *backlog* of each of their topics. One
+task per `Lane` then repeats three steps: `_take` takes a batch from each backlog, `_send` sends
+them as one request, and `_end_sent` applies each topic's outcome.
 """
 
 from __future__ import annotations
@@ -78,10 +82,12 @@ class GroupCopies:
     submit: Callable[..., None]
     on_outcomes: Callable[[Topic, list[Outcome]], None]
     done: Callable[[], None]
+    # `GroupBatcher.add` sets the next three. Charges are bytes of the node's memory budget.
     fail: Callable[[GroupCopies], None] = field(init=False)
-    charged_bytes: int = 0
-    repeat_bytes: int = 0  # the charge for each further topic
-    unanswered: int = 1  # The diverted topics, and one for all others.
+    charged_bytes: int = 0  # for all topics together
+    repeat_bytes: int = 0  # the charge for each topic after the first
+    # The calls of `answer` still due: one per diverted topic, and one when `topics` is empty.
+    unanswered: int = 1
 
     @property
     def is_withdrawn(self) -> bool:
@@ -112,7 +118,7 @@ class _Backlog:
     waiting: deque[GroupCopies] = field(default_factory=deque)
     waiting_bytes: int = 0
     sent: _Batch = ()  # in the request that is in flight
-    held: PartitionBatcher | None = None  # has later records, and is paused until `sent` ends
+    paused_batcher: PartitionBatcher | None = None  # has records that must follow `sent`
 
     def next_batch(self) -> tuple[_Batch, int]:
         """Returns the first waiting copies that can be merged, and their size."""
@@ -149,8 +155,10 @@ class GroupBatcher:
         self._node = node
         self._timeouts = timeouts
         self._batchers = batchers
+        # The backlogs that each running lane has yet to visit, by instance id.
         self._lanes: dict[Lane, OrderedDict[int, _Backlog]] = {}
         self._senders = KeyedTasks(node.tasks, "send copies")
+        # The copies of each request, by the timeout through which `end_withdrawn` cancels it.
         self._in_flight: dict[asyncio.Timeout, list[GroupCopies]] = {}
 
     def add(self, copies: GroupCopies, delay_s: float) -> None:
@@ -186,8 +194,8 @@ class GroupBatcher:
     def give_way(self, group_id: int, batcher: PartitionBatcher) -> None:
         """Makes the batcher's next record follow the copies in the topic's backlog."""
         backlog = self.backlogs.pop(group_id)
-        if backlog.sent and backlog.held is None:
-            backlog.held = batcher
+        if backlog.sent and backlog.paused_batcher is None:
+            backlog.paused_batcher = batcher
             batcher.hold()
         backlog.waiting_bytes = 0
         while backlog.waiting:
@@ -209,7 +217,7 @@ class GroupBatcher:
     # --- sending
 
     def _open(self, lane: Lane, delay_s: float = 0) -> OrderedDict[int, _Backlog]:
-        """Returns the backlogs that the lane has yet to visit."""
+        """Starts the lane's task if necessary, and returns the backlogs it has yet to visit."""
         if lane not in self._lanes:
             self._lanes[lane] = OrderedDict()
             self._senders.start(lane, self._drain, lane, delay_s)
@@ -236,7 +244,7 @@ class GroupBatcher:
         """Returns the backlogs of the next request, each with its batch in `sent`."""
         taken: list[_Backlog] = []
         room = COPIED_BYTES_MAX
-        repeat_costs: dict[_Batch, int] = {}
+        repeat_costs: dict[_Batch, int] = {}  # what a taken batch costs for each further topic
         while ready and len(taken) < COPIES_MAX:
             group_id, backlog = ready.popitem(last=False)
             if backlog.sent or not backlog.waiting:
@@ -247,7 +255,7 @@ class GroupBatcher:
                 continue
             batch, size = backlog.next_batch()
             if (cost := repeat_costs.get(batch)) is None:
-                cost = _first_cost(batch, size)
+                cost = _first_copy_cost(batch, size)
                 repeat_costs[batch] = sum([copies.repeat_bytes for copies in batch])
             if cost > room:
                 ready[group_id] = backlog
@@ -310,18 +318,18 @@ class GroupBatcher:
         """Applies `end` to the sent copies that have not timed out, and lets later ones follow."""
         group_id = backlog.group_id
         del self.backlogs[group_id]  # Otherwise the waiting copies would be diverted first.
-        held = backlog.held
-        later = 0 if held is None else held.waiting_records
+        paused_batcher = backlog.paused_batcher
+        later = 0 if paused_batcher is None else paused_batcher.waiting_records
         for copies in backlog.sent:
             if group_id in copies.topics:
                 end(copies, group_id)
         backlog.sent = ()
-        backlog.held = None
+        backlog.paused_batcher = None
         if backlog.waiting:
             self.backlogs[group_id] = backlog
             self._schedule(backlog)
-        if held is not None:
-            held.resume(later)
+        if paused_batcher is not None:
+            paused_batcher.resume(later)
 
     def _divert(self, copies: GroupCopies, group_id: int) -> None:
         topic = copies.topics[group_id]
@@ -357,6 +365,7 @@ class GroupBatcher:
         self._remove(copies, group_id)
 
     def _remove(self, copies: GroupCopies, group_id: int) -> None:
+        """Marks one topic of the copies as handled. The last one releases their budget."""
         del copies.topics[group_id]
         if copies.topics:
             return
@@ -368,7 +377,7 @@ class GroupBatcher:
         asyncio.get_running_loop().call_soon(copies.answer)
 
 
-def _first_cost(batch: _Batch, size: int) -> int:
+def _first_copy_cost(batch: _Batch, size: int) -> int:
     """Returns how much of a request a batch takes. The largest leaves room for its repeats."""
     if len(batch[0].records[0]) >= _LARGE_RECORD_BYTES:
         size = max(size, COPIED_BYTES_MAX // (ENTRY_RATIO_MAX - 1))

@@ -39,7 +39,9 @@ class Submitter(Protocol):
 class Publication:
     """Collects the outcomes of one call, until `answer_by` in the event loop's time.
 
-    `is_over` means that the caller has stopped waiting.
+    The caller gets them all at once, from `outcomes` or `report_to`. `is_over` becomes true when
+    every record has an outcome or the caller is cancelled, and later outcomes are ignored. With
+    `waits_for_disk`, a record that a full disk has refused is retried until the deadline.
     """
 
     __slots__ = (
@@ -129,7 +131,7 @@ def timed_out(*, may_be_stored: bool) -> RequestRefused:
 
 
 class Expiring(Protocol):
-    """Describes a publication, or the copies for a shared group."""
+    """Anything that PublicationTimeouts can end: a Publication or a GroupCopies."""
 
     answer_by: float
 
@@ -149,16 +151,18 @@ class PublicationTimeouts:
     def __init__(self) -> None:
         self._recent: dict[Expiring, None] = {}  # covered by the shared timer
         self._timers: dict[Expiring, asyncio.Handle] = {}
-        self._shared: asyncio.Handle | None = None
-        self._shared_at = inf
+        self._shared_timer: asyncio.Handle | None = None
+        self._shared_deadline = inf
 
     def add(self, publication: Expiring) -> None:
         self._recent[publication] = None
-        if publication.answer_by < self._shared_at:
-            if self._shared is not None:
-                self._shared.cancel()
-            self._shared_at = publication.answer_by
-            self._shared = asyncio.get_running_loop().call_at(self._shared_at, self._start_timers)
+        if publication.answer_by < self._shared_deadline:
+            if self._shared_timer is not None:
+                self._shared_timer.cancel()
+            self._shared_deadline = publication.answer_by
+            self._shared_timer = asyncio.get_running_loop().call_at(
+                self._shared_deadline, self._start_timers
+            )
 
     def remove(self, publication: Expiring) -> None:
         if publication in self._recent:
@@ -175,8 +179,8 @@ class PublicationTimeouts:
         for publication in self._recent:
             self._timers[publication] = loop.call_at(publication.answer_by, publication.time_out)
         self._recent = {}
-        self._shared = None
-        self._shared_at = inf
+        self._shared_timer = None
+        self._shared_deadline = inf
 
 
 @dataclass(slots=True, eq=False)

@@ -153,7 +153,7 @@ class FetchService:
         for fetched in partitions:
             self._reload(fetched)
             if fetched.local is not None:
-                self._update(fetched, fetched.local)
+                self._update_bounds(fetched, fetched.local)
                 if fetched.refused is None and self._is_behind(fetched, fetched.local):
                     fetched.refused = RequestRefused(
                         "NOT_LEADER", "the replica on this node is behind"
@@ -194,7 +194,7 @@ class FetchService:
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         """Finds the local replica and the bounds of each partition, or refuses it."""
-        unsure = []
+        to_ask = []
         remote = 0
         for fetched in partitions:
             fetched.local = local = local_voter(self._router, fetched.group_id)
@@ -203,12 +203,12 @@ class FetchService:
             if local is None and remote > REMOTE_PARTITIONS_MAX:
                 fetched.refused = RequestRefused("NOT_LEADER", "this node has no replica")
             elif local is not None and self._use_known_end(fetched, local):
-                self._update(fetched, local)
+                self._update_bounds(fetched, local)
             else:
-                unsure.append(fetched)
-        if unsure:
+                to_ask.append(fetched)
+        if to_ask:
             await ask_all(
-                unsure,
+                to_ask,
                 partial(self._ask_leader, Deadline(ASK_S)),
                 comes_last=lambda fetched: self._router.is_leaderless(fetched.group_id),
             )
@@ -230,6 +230,7 @@ class FetchService:
         return is_same_leader and self._router.keeps_up(local)
 
     async def _ask_leader(self, deadline: Deadline, fetched: FetchedPartition) -> None:
+        """Sets the partition's bounds to the leader's, and caches them as a confirmation."""
         queries = [
             admin.OffsetQuery(start=pb.StartPosition(earliest=pb.Earliest())),
             admin.OffsetQuery(),
@@ -260,9 +261,9 @@ class FetchService:
         self._confirmed[fetched.group_id] = _Confirmation(
             leadership, fetched.stable_offset, fetched.end_offset, now + CONFIRMED_S, target
         )
-        self._update(fetched, fetched.local)
+        self._update_bounds(fetched, fetched.local)
 
-    def _update(self, fetched: FetchedPartition, local: LocalReplica | None) -> None:
+    def _update_bounds(self, fetched: FetchedPartition, local: LocalReplica | None) -> None:
         """Raises the partition's bounds to those of the replica, and refuses an offset outside
         them. Bounds only rise, so the higher of two values is the newer one."""
         if local is not None:
@@ -293,6 +294,8 @@ class FetchService:
         return hides_records or not self._router.keeps_up(local)
 
     def _missing_bytes(self, partitions: Sequence[FetchedPartition], min_bytes: int) -> int:
+        """Returns how much of `min_bytes` is not readable yet. Records on another node cannot be
+        measured here, and count as enough."""
         for fetched in partitions:
             if min_bytes <= 0 or fetched.offset >= fetched.readable_end:
                 continue
@@ -314,21 +317,21 @@ class FetchService:
     ) -> None:
         """Waits until `missing` more bytes are readable, or the remote store or another node has
         records."""
-        # The bytes ever stored, the readable end, and whether that is the partition's end.
-        counted: dict[FetchedPartition, tuple[int, int, bool]] = {}
+        # Each partition's bytes ever stored, its readable end, and whether all was readable.
+        last_seen: dict[FetchedPartition, tuple[int, int, bool]] = {}
 
-        def moved(fetched: FetchedPartition, local: LocalReplica) -> None:
+        def on_change(fetched: FetchedPartition, local: LocalReplica) -> None:
             nonlocal missing
             machine = local.store.machine
             end = machine.stable_offset if fetched.committed_only else machine.visible_end
-            stored_bytes, counted_end, was_whole = counted[fetched]
-            is_whole = end == machine.visible_end
+            stored_bytes, counted_end, was_all_readable = last_seen[fetched]
+            is_all_readable = end == machine.visible_end
             if end > max(fetched.offset, counted_end):
-                if was_whole and is_whole:
+                if was_all_readable and is_all_readable:
                     missing -= machine.stored_bytes_ever - stored_bytes
                 else:  # The end of a transaction reveals records without adding bytes.
                     missing -= _stored_bytes(local, max(fetched.offset, counted_end), end, missing)
-            counted[fetched] = machine.stored_bytes_ever, end, is_whole
+            last_seen[fetched] = machine.stored_bytes_ever, end, is_all_readable
             if missing <= 0 or machine.first_offset > fetched.offset or local.group.failure:
                 woken.set()
 
@@ -343,10 +346,10 @@ class FetchService:
                         tasks.start(self._watch_remote(fetched, call, woken.set), name="watch")
                         continue
                     store = fetched.local.store
-                    listener = partial(moved, fetched, fetched.local)
+                    listener = partial(on_change, fetched, fetched.local)
                     machine = store.machine
                     end = fetched.readable_in(fetched.local)
-                    counted[fetched] = machine.stored_bytes_ever, end, end == machine.visible_end
+                    last_seen[fetched] = machine.stored_bytes_ever, end, end == machine.visible_end
                     store.listeners.append(listener)
                     listening.callback(store.listeners.remove, listener)
                 async with asyncio.timeout_at(deadline.at):
@@ -358,7 +361,7 @@ class FetchService:
         self, fetched: FetchedPartition, local: LocalReplica, bytes_max: int
     ) -> list[wire.Delivery]:
         assert fetched.topic is not None
-        self._update(fetched, local)  # Retention may have passed the offset meanwhile.
+        self._update_bounds(fetched, local)  # Retention may have passed the offset meanwhile.
         if fetched.refused is not None or fetched.offset >= fetched.readable_in(local):
             return []
         cursor = Cursor(fetched.partition, fetched.group_id, fetched.offset)

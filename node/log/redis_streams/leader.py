@@ -3,6 +3,9 @@
 The state machine cannot read the record index, so the leader translates entry ids into offsets
 before it proposes a change. Each change names its writer and has a rising number. The partition
 keeps each writer's latest result, which answers a repeat.
+
+An open transaction *hides* all entries from its first record on, including those of other writers.
+An addition is *undecided* while its result depends on whether such a transaction commits.
 """
 
 from __future__ import annotations
@@ -90,13 +93,15 @@ class RedisStreamLeader:
         self._router = node.router
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        """Proposes one change of a stream, or returns the stored result if it is a repeat."""
         await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if request.topic and may_miss_renaming(self._router, local):
             await catch_up(self._access, local)
         change = request.change
         store = local.store
         term = local.store.leader_term
-        if is_renamed := has_other_name(self._router, local, request.topic):
+        is_renamed = has_other_name(self._router, local, request.topic)
+        if is_renamed:
             await await_proposals(local)  # An earlier attempt may be among them.
         latest = store.machine.entries.writers.get(change.writer)
         if latest is not None and latest.number == change.number:
@@ -142,7 +147,7 @@ class RedisStreamLeader:
         if (command := self._node.parked.prepare(host, topic, append)) is None:
             return None
         (reply,) = cast(list[object], await propose_commands(host.raft, shared, [command]))
-        return self._count(append, _changed(reply), begun_at)
+        return self._count(append, _require_changed(reply), begun_at)
 
     async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:
         await self._begin_read(local)
@@ -158,6 +163,7 @@ class RedisStreamLeader:
     async def describe(
         self, local: LocalReplica, request: pb.DescribeEntriesRequest
     ) -> pb.EntriesDescription:
+        """With a `count_max` of 0, it returns only the stream's counts and ids."""
         await self._begin_read(local)
         store = local.store
         machine = local.store.machine
@@ -259,6 +265,7 @@ class RedisStreamLeader:
         return append
 
     def _count(self, append: Append, reply: EntriesChanged, begun_at: float) -> pb.EntryResult:
+        """Returns the decoded result, and updates the produce metrics unless it is a repeat."""
         result = pb.EntryResult.FromString(reply.result)
         counters = self._node.counters
         if not reply.is_repeat:
@@ -294,10 +301,10 @@ async def _propose(
         reply = await local.group.propose(codec.encode(command), command, expected_term=term)
     except Throttled as error:
         raise LeaderNotReady(str(error)) from error
-    return _changed(reply)
+    return _require_changed(reply)
 
 
-def _changed(reply: object) -> EntriesChanged:
+def _require_changed(reply: object) -> EntriesChanged:
     if isinstance(reply, CommandRefused):
         raise _Undecided if reply == UNDECIDED else of_reply(reply)
     assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of entries"
@@ -329,10 +336,10 @@ def _check_trim_reach(store: PartitionStore, trim: pb.EntryTrim) -> None:
     """Refuses an exact trim that would have to remove entries behind an open transaction."""
     machine = store.machine
     if trim.HasField("length_max"):
-        is_short = held_back_records(machine) > trim.length_max
+        reaches_hidden = held_back_records(machine) > trim.length_max
     else:
-        is_short = trim.offset > machine.stable_offset
-    if is_short and not trim.is_approximate:
+        reaches_hidden = trim.offset > machine.stable_offset
+    if reaches_hidden and not trim.is_approximate:
         raise removal_blocked(machine)
 
 

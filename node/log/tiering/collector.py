@@ -3,6 +3,7 @@
 A *sweep* lists a partition's folder and compares it with the descriptors, so it finds what
 retention has removed and what failed uploads have left, whichever node was down at the time. The
 leader of a partition sweeps its folder, and the leader of the controller those of deleted ones.
+A *descriptor* is a partition's replicated record of an object that it uses.
 
 An unused object first gets a *tombstone*, an empty file whose name has the time. The grace period
 therefore outlasts restarts and elections. Only the owner of the store sweeps.
@@ -70,8 +71,8 @@ class _Deletion(NamedTuple):
 class _Disposal:
     """Tells what to do with the unused objects of a folder."""
 
-    expired: list[str] = field(default_factory=list)  # with the tombstones that are obsolete
-    unmarked: list[str] = field(default_factory=list)
+    expired: list[str] = field(default_factory=list)  # objects and tombstones to delete
+    unmarked: list[str] = field(default_factory=list)  # objects that still need a tombstone
     wait_ms: float = inf  # until the next grace period ends
 
 
@@ -94,11 +95,11 @@ class ObjectCollector:
     damaged: Callable[[LocalReplica, StorageError], None]
 
     def __post_init__(self) -> None:
-        self._period_ms = DEFAULT_GRACE_MS if self.grace_ms is None else self.grace_ms
+        self._grace_period_ms = DEFAULT_GRACE_MS if self.grace_ms is None else self.grace_ms
         # These have loop times by group.
         self._due: dict[int, float] = {}  # the sweep after an event
-        self._due_again: dict[int, float] = {}  # the second sweep, for late puts
-        self._expires: dict[int, float] = {}  # the sweep at the end of a grace period
+        self._late_sweep_at: dict[int, float] = {}  # the second sweep, for late puts
+        self._grace_ends_at: dict[int, float] = {}  # the sweep at the end of a grace period
         self._kept_until: dict[int, float] = {}  # Deleted groups need no listing before then.
         self._paused_until: dict[int, float] = {}  # the earliest next sweep
         self._has_sweeps = asyncio.Event()
@@ -107,14 +108,14 @@ class ObjectCollector:
         now = _now()
         at = max(now + SWEEP_DELAY_S, self._paused_until.get(group_id, 0.0))
         self._due.setdefault(group_id, at)
-        self._due_again[group_id] = at + LATE_S
+        self._late_sweep_at[group_id] = at + LATE_S
         self._has_sweeps.set()
 
     async def sweep(self) -> NoReturn:
         failures = 0
         while True:
             self._has_sweeps.clear()
-            timers = self._due, self._due_again, self._expires
+            timers = self._due, self._late_sweep_at, self._grace_ends_at
             first = min(min(times.values(), default=inf) for times in timers)
             if first > _now():
                 await _wait(self._has_sweeps, first)
@@ -138,7 +139,7 @@ class ObjectCollector:
     def _take_due(self) -> dict[int, None]:
         now = _now()
         due = dict[int, None]()
-        for times in (self._due, self._due_again, self._expires):
+        for times in (self._due, self._late_sweep_at, self._grace_ends_at):
             for group_id in [group_id for group_id, at in times.items() if at <= now]:
                 del times[group_id]
                 due[group_id] = None
@@ -147,7 +148,8 @@ class ObjectCollector:
         return due
 
     async def _sweep_all(self, due: dict[int, None]) -> None:
-        """Removes each group from `due` once it is done."""
+        """Sweeps the due groups that this node leads. It removes each swept partition from `due`,
+        so that the caller retries only the rest after a failure."""
         leader = self.cluster.leader_of(CONTROLLER_GROUP_ID)
         if leader is None or leader[0] != self.cluster.node_id:
             due.pop(CONTROLLER_GROUP_ID, None)
@@ -167,7 +169,7 @@ class ObjectCollector:
             if group_id in folders and (led := self.led(group_id)):
                 await self._sweep_partition(led, folders[group_id])
             del due[group_id]
-        if due:
+        if due:  # Only CONTROLLER_GROUP_ID can be left.
             await self._sweep_deleted(folders)
 
     async def _sweep_partition(self, led: LedPartition, folder: str) -> None:
@@ -182,9 +184,11 @@ class ObjectCollector:
                     await led.local.group.read_index()
                 led.require_current()  # So no later term had begun at the time of the listing.
                 await self.ownership.require_no_later({name: files[name] for name in foreign})
-            expires_at = await self._dispose(group_id, files, unused + foreign, self._period_ms)
+            expires_at = await self._dispose(
+                group_id, files, unused + foreign, self._grace_period_ms
+            )
             if expires_at < inf:
-                self._expires[group_id] = max(expires_at, _now() + pause_s)
+                self._grace_ends_at[group_id] = max(expires_at, _now() + pause_s)
         except NotLeader:
             pass  # The next leader sweeps.
         except TimeoutError:
@@ -211,7 +215,7 @@ class ObjectCollector:
             if expires_at < inf:
                 self._kept_until[group_id] = expires_at
         if self._kept_until:
-            self._expires[CONTROLLER_GROUP_ID] = min(self._kept_until.values())
+            self._grace_ends_at[CONTROLLER_GROUP_ID] = min(self._kept_until.values())
 
     def _may_be_salvaged(self, group_id: int) -> bool:
         """Returns whether the group may be missing only because a salvage rebuilt the catalog,
@@ -229,11 +233,12 @@ class ObjectCollector:
         objects then go together, since deleting the oldest would shorten the time of the rest."""
         dispose = partial(self._dispose, CONTROLLER_GROUP_ID, files, unused)
         if not (self.grace_ms is None and unused):
-            return await dispose(self._period_ms)
+            return await dispose(self._grace_period_ms)
         end_ms = await in_turns(_default_grace_end_ms(files, unused, self.ownership.epoch))
         time = self.cluster.time
-        if end_ms is None or end_ms > time.now_ms() + self._period_ms + _CLOCK_ERROR_MS:
-            await dispose(self._period_ms)
+        if end_ms is None or end_ms > time.now_ms() + self._grace_period_ms + _CLOCK_ERROR_MS:
+            # A tombstone is missing or from a wrong clock. Correct that, and look again soon.
+            await dispose(self._grace_period_ms)
             return _now() + SWEEP_DELAY_S
         if end_ms <= time.confirmed_ms():
             return await dispose(0)
@@ -247,7 +252,7 @@ class ObjectCollector:
         time = self.cluster.time
         cutoff_ms = time.confirmed_ms() - grace_ms
         plan = await in_turns(
-            _plan(files, unused, epoch, now_ms=time.now_ms(), cutoff_ms=cutoff_ms)
+            _plan_disposal(files, unused, epoch, now_ms=time.now_ms(), cutoff_ms=cutoff_ms)
         )
         if not grace_ms:
             plan.expired += plan.unmarked
@@ -349,6 +354,8 @@ class ObjectDeleter:
         return [deletion for deletion in due if deletion.epoch in epochs]
 
     async def _delete(self, errors: list[Exception], deletion: _Deletion) -> None:
+        """Deletes an object or schedules it again. The deletions of a round share `errors`, so
+        that the rest are postponed once one has failed."""
         _, name, epoch = deletion
         local = self.replicas.get(names.group_of(name) or 0)
         if local is not None and local.store.remote is not None and local.store.remote.held:
@@ -367,7 +374,7 @@ class ObjectDeleter:
         self.schedule(name, 0.0, epoch)
 
 
-def _plan(
+def _plan_disposal(
     files: Iterable[str], unused: Iterable[str], epoch: int, *, now_ms: int, cutoff_ms: int
 ) -> Steps[_Disposal]:
     """Sorts the unused objects by whether they have a tombstone, and whether it is past the cutoff.

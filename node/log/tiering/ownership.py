@@ -6,7 +6,8 @@ A copy of the data directories has the cluster's id and catalog, so the evidence
 - The owner keeps adding *claims* to the store, each of which it first commits to the catalog. A
   disk snapshot has the same fingerprints, but finds claims that its catalog lacks.
 
-Every claim has a new name, so the store needs no conditional writes.
+A claim is a file named by an *epoch*, which rises whenever an operator gives ownership, a *serial*
+within the epoch, and a random *token*. Every name is new, so the store needs no conditional writes.
 
 The catalog keeps the fingerprints and the latest claims in one object, called the *note*.
 """
@@ -47,7 +48,7 @@ _FIRST_RENEWAL_S = 8.0
 _TRUSTED_S = 5.0  # For this long, uploads rely on the last check.
 _TOKENS_KEPT = 16
 _PEER_TIMEOUT_S = 2.0
-_CLAIM = b"This file tells the owner of the folder from copies of its data directories.\n"
+_CLAIM_TEXT = b"This file tells the owner of the folder from copies of its data directories.\n"
 _DIRECTORY = peer_method("tiering.directory", Empty, DataDirectory)
 
 COPIED = "its data directories were copied, restored or salvaged"
@@ -83,19 +84,21 @@ class StoreOwnership:
         self.resumptions = 0
         # An idle owner renews three times per grace period, to notice a running snapshot before
         # that can delete anything.
-        self._idle_s = min(RENEW_IDLE_S, self.grace_ms / 3000) if self.grace_ms else RENEW_IDLE_S
+        self._idle_renewal_s = (
+            min(RENEW_IDLE_S, self.grace_ms / 3000) if self.grace_ms else RENEW_IDLE_S
+        )
         self._checking = asyncio.Lock()
-        self._checked_at = -inf
-        self._checked_facts: tuple[object, ...] = ()
+        self._checked_at = -inf  # the loop time of the last check
+        self._checked_facts: tuple[object, ...] = ()  # `_facts` at the last check
         self._owned_epoch: int | None = None  # in which this process has been the owner
         self._changed_revision: int | None = None  # of the note, at this node's last write
-        self._renew_at = inf
+        self._renew_at = inf  # the loop time of the next claim, if this node leads the controller
         self.cluster.calls.serve(_DIRECTORY, self._own_directory)
 
     @property
     def epoch(self) -> int:
         """How often an operator has given ownership."""
-        return self._state().epoch
+        return self._read_note().epoch
 
     # --- checking --------------------------------------------------------------------------------
 
@@ -113,22 +116,22 @@ class StoreOwnership:
                 await self._check()
 
     async def require_no_later(self, unexplained: dict[str, StoredFile]) -> None:
-        """Takes objects that this cluster's history cannot have written. They end its ownership,
-        unless they were stored or on their way when an operator gave it."""
-        state = self._state()
+        """Ends the ownership because of objects that this cluster's history cannot have written,
+        unless they were stored or on their way when an operator gave the ownership."""
+        state = self._read_note()
         accepted_until_s = state.taken_at_s + UPLOAD_TIMEOUT_S if state.epoch else -inf
         for name, file in unexplained.items():
             if file.modified_at_s > accepted_until_s:
-                await self._note_later(name, state.epoch)
+                await self._record_later_object(name, state.epoch)
                 await self.require()
                 return  # An operator has given ownership since the listing.
 
-    async def _note_later(self, name: str, epoch: int) -> None:
+    async def _record_later_object(self, name: str, epoch: int) -> None:
         def change(state: RemoteOwner) -> None:
             if state.epoch == epoch and not state.later_object:
                 state.later_object = name
 
-        await self._update(change)
+        await self._update_note(change)
 
     async def _check(self) -> None:
         if not self.cluster.controller.has_refreshed:
@@ -148,7 +151,9 @@ class StoreOwnership:
             self._owned_epoch = self.epoch
 
     async def _find_refusal(self) -> str:
-        if later := self._state().later_object:
+        """Returns why this cluster is not the owner, or an empty string. Copied or recovered
+        directories matter only once the store is in use."""
+        if later := self._read_note().later_object:
             return f"the object {later} is from a later state of this cluster"
         refusal = RECOVERED if self._is_recovered() else await self._check_directories()
         if refusal and (self.agreement.is_in_use or await self._has_partition_folders()):
@@ -160,7 +165,7 @@ class StoreOwnership:
 
     def _facts(self) -> tuple[object, ...]:
         """Returns what a check depends on in the catalog, apart from the claims."""
-        state = self._state()
+        state = self._read_note()
         own = state.directories.get(self.cluster.node_id)
         is_in_use = self.agreement.is_in_use
         return (
@@ -176,7 +181,7 @@ class StoreOwnership:
         """Returns whether the controller was recovered by force since ownership was taken. The
         nodes that were named as lost may then be the live cluster."""
         note = self._note()
-        accepted_ms = max(note.created_at_ms if note else 0, self._state().recovered_at_ms)
+        accepted_ms = max(note.created_at_ms if note else 0, self._read_note().recovered_at_ms)
         return self._recovered_at_ms() > accepted_ms
 
     def _recovered_at_ms(self) -> int:
@@ -191,19 +196,20 @@ class StoreOwnership:
     # --- directories -----------------------------------------------------------------------------
 
     async def _check_directories(self) -> str:
-        """Returns COPIED or "". One listed directory vouches for all, so nodes can be replaced."""
-        listed = self._state().directories
+        """Returns COPIED or "". The cluster is the original if any member has the directory that
+        the note lists for it, so nodes can be replaced. The new directories are then recorded."""
+        listed = self._read_note().directories
         own = await self._own_directory(Empty())
-        may_list = self._is_enabled and self.agreement.is_in_use
-        if listed.get(self.cluster.node_id) == own or not (may_list or own.is_salvaged):
+        may_record = self._is_enabled and self.agreement.is_in_use
+        if listed.get(self.cluster.node_id) == own or not (may_record or own.is_salvaged):
             return ""
         directories = await self._ask_directories()
         if listed:
             is_original = any(listed.get(node_id) == one for node_id, one in directories.items())
         else:  # An older release has begun to use the store.
             is_original = any(not one.is_salvaged for one in directories.values())
-        if is_original and may_list:
-            await self._update(lambda state: self._list_directories(state, directories))
+        if is_original and may_record:
+            await self._update_note(lambda state: self._record_directories(state, directories))
         return "" if is_original else COPIED
 
     async def _own_directory(self, _request: Empty) -> DataDirectory:
@@ -218,7 +224,9 @@ class StoreOwnership:
         answers = await ask_each([member.node_id for member in self.catalog.members()], ask)
         return {node_id: one for node_id, one in answers if one is not None}
 
-    def _list_directories(self, state: RemoteOwner, directories: dict[int, DataDirectory]) -> None:
+    def _record_directories(
+        self, state: RemoteOwner, directories: dict[int, DataDirectory]
+    ) -> None:
         for node_id in [one for one in state.directories if self.catalog.member(one) is None]:
             del state.directories[node_id]
         for node_id, directory in directories.items():
@@ -230,7 +238,7 @@ class StoreOwnership:
             await self.require_recent()
             return
         directories = await self._ask_directories() if self._is_enabled else {}
-        await self._update(lambda state: self._list_directories(state, directories))
+        await self._update_note(lambda state: self._record_directories(state, directories))
 
     # --- claims ----------------------------------------------------------------------------------
 
@@ -243,18 +251,21 @@ class StoreOwnership:
         is_taken = any(claim.epoch > self.epoch for claim in names.claims_in(files).values())
         if refusal == SUPERSEDED and self._owned_epoch == self.epoch and not is_taken:
             # Nothing tells which of the two is the original, so the other one must stop too.
-            await self.store.put(names.dispute_name(self.catalog.cluster_id, self.epoch), _CLAIM)
+            await self.store.put(
+                names.dispute_name(self.catalog.cluster_id, self.epoch), _CLAIM_TEXT
+            )
             return DISPUTED
         return refusal
 
     def _refusal_in(self, files: Collection[str]) -> str:
         """Returns why these claim files deny the ownership, or an empty string."""
-        state = self._state()
+        state = self._read_note()
         if names.dispute_name(self.catalog.cluster_id, state.epoch) in files:
             return DISPUTED
-        forgotten = state.epoch, state.serial - len(state.tokens)
+        # The note keeps only the latest tokens, so older claims cannot be judged.
+        last_forgotten = state.epoch, state.serial - len(state.tokens)
         for claim in names.claims_in(files).values():
-            if (claim.epoch, claim.serial) > forgotten and claim.token not in state.tokens:
+            if (claim.epoch, claim.serial) > last_forgotten and claim.token not in state.tokens:
                 return SUPERSEDED
         return ""
 
@@ -271,16 +282,19 @@ class StoreOwnership:
 
     @property
     def has_work(self) -> bool:
+        """Whether a check or a new claim is due."""
         return self._is_outdated(RECHECK_S if self.refusal else inf) or self._is_renewal_due()
 
     async def maintain(self) -> None:
-        """Does what `has_work` announces. It does not raise NotOwner."""
+        """Checks the ownership, and adds a claim if one is due. It does not raise NotOwner."""
         with suppress(NotOwner):
             await self.require()
             if self._is_renewal_due():
                 await self._renew()
 
     def _is_renewal_due(self) -> bool:
+        """A node that has written since the note last changed renews when the note is RENEW_BUSY_S
+        old. Otherwise only the controller's leader renews, at `_renew_at`."""
         note = self._note()
         if self.refusal or note is None or not self._is_enabled:
             return False
@@ -291,6 +305,7 @@ class StoreOwnership:
         return leader is not None and leader[0] == self.cluster.node_id and _now() >= self._renew_at
 
     async def _renew(self) -> None:
+        """Commits a new claim to the catalog, writes it to the store, and deletes old claims."""
         await self.agreement.check_own()
         token = self._new_token()
 
@@ -298,13 +313,13 @@ class StoreOwnership:
             state.serial += 1
             state.tokens[:] = [*state.tokens, token][-_TOKENS_KEPT:]
 
-        state = await self._update(change)
+        state = await self._update_note(change)
         try:
             await self._put_claim(Claim(state.epoch, state.serial, token))
         except StoreFailed:
             self.note_change()
             raise
-        self._renew_at = _now() + max(self._idle_s, _FIRST_RENEWAL_S)
+        self._renew_at = _now() + max(self._idle_renewal_s, _FIRST_RENEWAL_S)
         # The previous claim stays, or a listing that runs meanwhile could miss both.
         for name, claim in names.claims_in(await self._list_claims()).items():
             is_old = (claim.epoch, claim.serial) < (state.epoch, state.serial - 1)
@@ -331,13 +346,13 @@ class StoreOwnership:
             recovered_at_ms=self._recovered_at_ms(),
             taken_at_s=stored.modified_at_s,
         )
-        await self._update(lambda state: state.CopyFrom(owner))
+        await self._update_note(lambda state: state.CopyFrom(owner))
         await self.require()
         return True
 
     async def _put_claim(self, claim: Claim) -> str:
         name = names.claim_name(self.catalog.cluster_id, claim)
-        await self.store.put(name, _CLAIM)
+        await self.store.put(name, _CLAIM_TEXT)
         return name
 
     def _new_token(self) -> int:
@@ -352,17 +367,17 @@ class StoreOwnership:
     def _note(self) -> StoredObject | None:
         return self.catalog.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)
 
-    def _state(self) -> RemoteOwner:
+    def _read_note(self) -> RemoteOwner:
         note = self._note()
         return RemoteOwner.FromString(note.value if note else b"")
 
-    async def _update(self, change: Callable[[RemoteOwner], None]) -> RemoteOwner:
+    async def _update_note(self, change: Callable[[RemoteOwner], None]) -> RemoteOwner:
         """Applies `change` again after each lost race, and returns what it has stored."""
         while True:
             note = self._note()
-            state = self._state()
+            state = self._read_note()
             change(state)
-            if note is not None and state == self._state():
+            if note is not None and state == self._read_note():
                 return state
             value = state.SerializeToString(deterministic=True)
             put = PutObject.over(note, NODE_KIND, REMOTE_STORE_NOTE, value, self._new_token())

@@ -3,6 +3,8 @@
 A periodic loop checks the partitions that this node leads. It starts the `Uploader` for those that
 exceed their local retention, and has the `ObjectCollector` *sweep* the folders in which objects may
 have become unused. Both act only while the cluster owns the store.
+
+A sweep of CONTROLLER_GROUP_ID covers the folders of all deleted partitions.
 """
 
 from __future__ import annotations
@@ -47,12 +49,17 @@ RECHECK_DAMAGE_S = 60.0
 _FAILED_RECHECKS_MAX = 16  # in one round
 _REPORTED_OBJECTS_MAX = 16
 _PARTITIONS_PER_YIELD = 64
+# Each of these names a background task, and the problem that the task reports.
 _READING = "reading"
 _OWNING = "owning"
 
 
 class _Watch:
-    """A led partition's last check, which holds until it applies an entry or `quiet_until_ms`."""
+    """The last check of a partition that this node leads.
+
+    The next check is skipped while the partition is still at `applied_index`, until the wall time
+    `quiet_until_ms`. Setting `applied_index` to 0 forces a check.
+    """
 
     __slots__ = ("applied_index", "led", "quiet_until_ms", "removed")
 
@@ -95,13 +102,13 @@ class TieringService:
         self._duties = KeyedTasks(tasks, "tiering")
         self._agreement = StoreAgreement(cluster, catalog, store)
         self._problems = StoreProblems()
-        self._damaged = DamagedObjects(catalog, replicas)
+        self._damaged_objects = DamagedObjects(catalog, replicas)
         self._led: dict[int, _Watch] = {}  # by group
         self._tiered: list[_Watch] = []  # those with a local retention or with remote records
-        self._surveyed: tuple[int, ...] = ()  # the change counters at the last `_survey`
+        self._refreshed_counters: tuple[int, ...] = ()  # catalog edits and elections seen so far
         self._has_store = store is not None
         cluster.calls.serve(REPORT, self._report)
-        self._resumptions = 0
+        self._seen_resumptions = 0
         cluster.calls.serve(TAKE_OWNERSHIP, self._take_ownership)
         if store is not None:
             self._ownership = StoreOwnership(
@@ -129,7 +136,7 @@ class TieringService:
             self._ownership,
             problems,
             grace_ms,
-            led=self._find,
+            led=self._led_partition,
             damaged=damaged,
         )
         self._uploader = Uploader(
@@ -161,12 +168,12 @@ class TieringService:
             if self._agreement.is_in_use:
                 return TieringStatus(problem=f"offloaded records cannot be read: {NO_STORE}")
             return TieringStatus(problem=KEEPS_ALL_RECORDS if self._tiered else "")
-        self._damaged.pieces()  # This forgets the pieces whose records are gone.
+        self._damaged_objects.pieces()  # This forgets the pieces whose records are gone.
         return TieringStatus(
             has_store=True,
             problem=self._problems.oldest,
             ownership_problem=self._ownership.refusal,
-            damaged_objects=tuple(self._damaged.names()),
+            damaged_objects=tuple(self._damaged_objects.names()),
             offloaded_objects=self._uploader.offloaded_objects,
             offloaded_bytes=self._uploader.offloaded_bytes,
             upload_failures=self._uploader.failures,
@@ -204,11 +211,13 @@ class TieringService:
         return Empty()
 
     def _follow_ownership(self) -> None:
+        """Starts any due check of the ownership. Once the cluster is the owner again, it catches
+        up on the uploads and sweeps that were skipped meanwhile."""
         ownership = self._ownership
         if ownership.has_work:
             self._duties.start(_OWNING, self._maintain_ownership)
-        if self._resumptions != ownership.resumptions:
-            self._resumptions = ownership.resumptions
+        if self._seen_resumptions != ownership.resumptions:
+            self._seen_resumptions = ownership.resumptions
             self._collector.request_sweep(CONTROLLER_GROUP_ID)
             for group_id, watch in self._led.items():
                 watch.applied_index = 0
@@ -231,7 +240,7 @@ class TieringService:
     async def _run(self) -> None:
         was_in_use: bool | None = None
         async for _ in every(self._interval_s, at_once=True):
-            await self._survey()
+            await self._refresh_partitions()
             if not self._has_store or not self._catalog.cluster_id:  # All names begin with the id.
                 continue
             if was_in_use != self._agreement.is_in_use:
@@ -242,25 +251,26 @@ class TieringService:
                 if watch.led.is_current:
                     self._check_partition(watch)
 
-    async def _survey(self) -> None:
+    async def _refresh_partitions(self) -> None:
         """Rebuilds `_led` and `_tiered` after an election or a change of the catalog."""
         catalog = self._catalog
         counters = self._counters
         state = catalog.edits, counters.elections_won, counters.elections_lost
-        if state == self._surveyed:
+        if state == self._refreshed_counters:
             return
-        self._surveyed = state
+        self._refreshed_counters = state
         led = {}
         tiered = []
         partitions = [local for local in self._replicas.led() if local.store.can_offload]
         async for local in PacedItems(partitions, _PARTITIONS_PER_YIELD):
             if not local.store.leader_term or (limits := self._limits_of(local)) is None:
                 continue
-            if self._has_store or any(limits):
+            has_local_limit = any(limits)
+            if self._has_store or has_local_limit:
                 watch = led[local.group_id] = self._watch_of(local)
                 watch.led.limits = limits
                 watch.applied_index = 0
-                if any(limits) or local.store.remote or watch.led in self._duties.running:
+                if has_local_limit or local.store.remote or watch.led in self._duties.running:
                     tiered.append(watch)
         self._led = led
         self._tiered = tiered
@@ -280,7 +290,7 @@ class TieringService:
             self._collector.request_sweep(local.group_id)
         return _Watch(LedPartition(self._replicas, local))
 
-    def _find(self, group_id: int) -> LedPartition | None:
+    def _led_partition(self, group_id: int) -> LedPartition | None:
         watch = self._led.get(group_id)
         return watch.led if watch is not None and watch.led.is_current else None
 
@@ -317,8 +327,9 @@ class TieringService:
     # --- reads -----------------------------------------------------------------------------------
 
     def _fetched(self, ref: PieceRef, failure: RemoteFailure | None) -> None:
+        """Receives the outcome of each of the cache's reads from the store."""
         if failure is None or isinstance(failure, RemoteDamaged):
-            self._damaged.note(ref, failure)
+            self._damaged_objects.note(ref, failure)
         if isinstance(failure, RemoteDamaged):
             self._duties.start("damage", self._recheck_damage)
         if failure is not None:
@@ -341,7 +352,7 @@ class TieringService:
     async def _recheck_damage(self) -> None:
         """Notices when an operator has put an object back."""
         async for _ in every(RECHECK_DAMAGE_S):
-            if not (pieces := self._damaged.pieces()):
+            if not (pieces := self._damaged_objects.pieces()):
                 return
             failures = 0
             for ref in pieces:
@@ -365,8 +376,10 @@ def _removal_state(local: LocalReplica) -> tuple[str, int]:
     """Returns a value that changes whenever a segment may have lost its last record."""
     machine = local.store.machine
     first = next(local.store.remote_segments(), None)
-    hole_bytes = machine.holes.stored_bytes - machine.holes.above(machine.remote.end_offset)[1]
-    return first.name if first else f"below {machine.remote.end_offset}", hole_bytes
+    _, local_hole_bytes = machine.holes.above(machine.remote.end_offset)
+    remote_hole_bytes = machine.holes.stored_bytes - local_hole_bytes
+    first_name = first.name if first else f"below {machine.remote.end_offset}"
+    return first_name, remote_hole_bytes
 
 
 def _aged_at_ms(led: LedPartition) -> float:
