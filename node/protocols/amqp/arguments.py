@@ -1,7 +1,8 @@
 """Converts the arguments of queue and exchange declarations to typed settings, and back.
 
 As in RabbitMQ, unknown arguments are stored and have no effect. The functions are pure, and take
-the values of an AMQP table or of JSON.
+the values of an AMQP table or of JSON. *Recorded* arguments are those of the declaration, which
+`arguments_json` keeps. *Derived* arguments are computed from the typed settings.
 
 Error texts such as `{value_negative,-1}` imitate the Erlang terms in RabbitMQ's errors.
 """
@@ -119,12 +120,13 @@ def _age_ms(value: object) -> int:
     return age_ms
 
 
+_NO_FIELD = ""
 _Converters = dict[str, tuple[str, Callable[[object], object]]]
 
 # For each argument, its field in QueueConfig and the function that checks and converts its value.
 # An argument without a field is checked, but has no effect.
 _QUEUE_ARGUMENTS: _Converters = {
-    "x-queue-type": ("", partial(_keyword, known=QUEUE_TYPES)),
+    "x-queue-type": (_NO_FIELD, partial(_keyword, known=QUEUE_TYPES)),
     "x-expires": ("idle_expiry_ms", partial(_number, least=1, most=TEN_YEARS_MS)),
     "x-message-ttl": ("message_ttl_ms", partial(_number, most=TEN_YEARS_MS)),
     "x-dead-letter-exchange": ("dead_letter_exchange", _name),
@@ -142,9 +144,9 @@ _STREAM_ARGUMENTS: _Converters = {
     "x-queue-type": ("stream", bool),
     "x-max-age": ("retention_ms", _age_ms),
     "x-max-length-bytes": ("length_bytes_max", _length),
-    "x-stream-max-segment-size-bytes": ("", partial(_number, most=3_000_000_000)),
-    "x-stream-filter-size-bytes": ("", partial(_number, least=16, most=255)),
-    "x-initial-cluster-size": ("", partial(_number, least=1)),
+    "x-stream-max-segment-size-bytes": (_NO_FIELD, partial(_number, most=3_000_000_000)),
+    "x-stream-filter-size-bytes": (_NO_FIELD, partial(_number, least=16, most=255)),
+    "x-initial-cluster-size": (_NO_FIELD, partial(_number, least=1)),
     CONSUMER_TIMEOUT: ("ack_timeout_ms", ack_timeout_ms),
 }
 ARGUMENT_OF_FIELD = {
@@ -181,7 +183,7 @@ def queue_config(
     for name, (field, convert) in converters.items():
         if name in arguments:
             fields[field] = _converted(name, convert, arguments[name])
-    fields.pop("", None)
+    fields.pop(_NO_FIELD, None)
     if "dead_letter_routing_key" in fields and "dead_letter_exchange" not in fields:
         raise InvalidArgument("x-dead-letter-routing-key", "routing_key_but_no_dlx_defined")
     config = pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)

@@ -117,8 +117,12 @@ class AmqpConnection(ClientConnection):
     def count_blocked(self, change: int) -> None:
         was_blocked = bool(self._blocked_channels)
         self._blocked_channels += change
-        is_news = was_blocked != bool(self._blocked_channels)
-        if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
+        has_changed = was_blocked != bool(self._blocked_channels)
+        if (
+            has_changed
+            and "connection.blocked" in self.capabilities
+            and not self._closing.is_released
+        ):
             self._send(m.ConnectionUnblocked() if was_blocked else _BLOCKED)
 
     def queue_owner(self) -> QueueOwner:
@@ -375,7 +379,7 @@ class AmqpConnection(ClientConnection):
         if self._phase is not _ConnectionPhase.RUNNING:
             self.intake.discard()
         self.advance()
-        self._conclude()
+        self._release_if_ended()
 
     def _begin_closing(self) -> None:
         if self._phase is _ConnectionPhase.CLOSING:
@@ -401,9 +405,9 @@ class AmqpConnection(ClientConnection):
         if not self.is_lost:
             self.set_deadline(CLOSE_OK_S_MAX, self.abort)
             self._closing.say_goodbye()
-        self._conclude()
+        self._release_if_ended()
 
-    def _conclude(self) -> None:
+    def _release_if_ended(self) -> None:
         if self.is_lost and self._closing.is_released:
             self.release()
             self._queue_owner = None
@@ -413,7 +417,11 @@ class AmqpConnection(ClientConnection):
 
 
 class ClosingSequence:
-    """Sends connection.close or close-ok only when the connection has released everything."""
+    """Sends connection.close or close-ok only when the connection has released everything.
+
+    The connection calls `execute_backlogs`, `release` and `say_goodbye`, in that order.
+    `owes_close_ok` means that the client has sent connection.close.
+    """
 
     def __init__(self, output: Output) -> None:
         self.is_released = False

@@ -76,7 +76,7 @@ class Exchanges:
 
     async def bind(self, binding: pb.Binding) -> None:
         context = self._connection.new_context()
-        owns = await self._owns(binding)
+        owns = await self._owns_bound_queue(binding)
         try:
             request = pb.BindRequest(bindings=[binding])
             await self._api.routing.bind(request, context, owns_queue=owns)
@@ -90,7 +90,7 @@ class Exchanges:
 
     async def unbind(self, binding: pb.Binding) -> None:
         try:
-            owns = await self._owns(binding)
+            owns = await self._owns_bound_queue(binding)
         except AmqpError:
             # As in RabbitMQ, another connection's queue matters only if it has the binding.
             if _arguments_of(binding) in map(_arguments_of, await self.bindings_like(binding)):
@@ -109,15 +109,16 @@ class Exchanges:
             exchange=binding.exchange or None,
             page_size=1_000,
         )
-        found: list[pb.Binding] = []
+        matching: list[pb.Binding] = []
         while True:
             page = await self._api.routing.list_bindings(request, context)
-            found += [one for one in page.bindings if one.routing_key == binding.routing_key]
+            matching += [one for one in page.bindings if one.routing_key == binding.routing_key]
             if not page.next_page_token:
-                return found
+                return matching
             request.page_token = page.next_page_token
 
-    async def _owns(self, binding: pb.Binding) -> bool:
+    async def _owns_bound_queue(self, binding: pb.Binding) -> bool:
+        """Raises AmqpError if the queue is another connection's exclusive queue."""
         return bool(binding.queue) and await owns_queue(self._api, self._connection, binding.queue)
 
     async def _exists(self, name: str) -> bool:
@@ -174,6 +175,7 @@ def _queue_binding(channel: ChannelLink, method: m.QueueBind | m.QueueUnbind) ->
     return pb.Binding(
         source=named_exchange(method.exchange),
         queue=queue,
+        # If both are empty, AMQP takes the channel's last declared queue for the key too.
         routing_key=method.routing_key if method.queue or method.routing_key else queue,
         arguments=islice(headers_of(method.arguments), ARGUMENTS_READ_MAX),
     )

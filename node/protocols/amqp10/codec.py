@@ -105,6 +105,11 @@ class Array(NamedTuple):
     descriptors: tuple[Any, ...] = ()
 
 
+_WIDE_BIT = 0x10
+_EMPTY_LIST = 0x45
+_FIRST_SIZED = 0xA0
+_FIRST_COMPOUND = 0xC0
+
 # Each type has this format code in its widest encoding, which is the one that arrays use.
 _WIDE_CODES: dict[type, int] = {
     **{type(None): 0x40, bool: 0x56, UByte: 0x50, UShort: 0x60, UInt: 0x70, ULong: 0x80},
@@ -135,6 +140,7 @@ _FIXED = {
     code: (struct.Struct(">" + layout), _BUILDERS.get(code, _KINDS[code]))
     for code, layout in _LAYOUTS.items()
 }
+# The format codes that a size follows. Only the builders of binaries and texts are called.
 _SIZED: dict[int, Callable[[bytes], Any]] = {
     **{code: kind for code, kind in _KINDS.items() if code >= 0xA0},
     **dict.fromkeys((0xA1, 0xB1), bytes.decode),
@@ -188,10 +194,10 @@ class Decoder:
             self.at += 1
             self.read()
         code = data[self.at] if self.at < len(data) else 0
-        if code < 0xA0 or code not in _KINDS:
+        if code < _FIRST_SIZED or code not in _KINDS:
             self.read()
             return
-        start = self.at + (5 if code & 0x10 else 2)
+        start = self.at + (5 if code & _WIDE_BIT else 2)
         self.at = start + int.from_bytes(data[self.at + 1 : start])
         if self.at > len(data):
             raise DecodeError("a value is truncated")
@@ -225,7 +231,7 @@ class Decoder:
             if code in _CONSTANTS:
                 values[index] = _CONSTANTS[code]
             elif code in _SIZED:
-                if code & 0x10:
+                if code & _WIDE_BIT:
                     start = at + 4
                     at = start + _SIZE.unpack_from(data, at)[0]
                 else:
@@ -233,7 +239,7 @@ class Decoder:
                     at = start + data[at]
                 if at > self._end:
                     raise DecodeError("a value is truncated")
-                if code >= 0xC0:
+                if code >= _FIRST_COMPOUND:
                     values[index] = self._compound(code, start, at, depth + 1)
                 else:
                     values[index] = _SIZED[code](data[start:at])
@@ -241,7 +247,7 @@ class Decoder:
                 layout, build = _FIXED[code]
                 values[index] = build(layout.unpack_from(data, at)[0])
                 at += layout.size
-            elif code == 0x45:
+            elif code == _EMPTY_LIST:
                 values[index] = []
             elif not code:
                 self.at = at
@@ -253,7 +259,7 @@ class Decoder:
         return values
 
     def _compound(self, code: int, start: int, end: int, depth: int) -> Any:
-        if code & 0x10:
+        if code & _WIDE_BIT:
             (count,) = _SIZE.unpack_from(self._data, start)
             self.at = start + 4
         else:
@@ -322,10 +328,10 @@ def encode(value: Any) -> bytes:
     code = _WIDE_CODES[kind]
     if code in _FIXED:
         return b"%c%b" % (code, _wide(kind, value))
-    if code < 0xC0:
+    if code < _FIRST_COMPOUND:
         data: bytes = value if kind is bytes else _text_bytes(kind, value)
         if len(data) < 256:
-            return b"%c%c%b" % (code - 0x10, len(data), data)
+            return b"%c%c%b" % (code - _WIDE_BIT, len(data), data)
         return struct.pack(">BI", code, len(data)) + data
     return compound(kind, *_elements(kind, value))
 
@@ -336,7 +342,7 @@ def compound(kind: type, count: int, elements: bytes) -> bytes:
     if kind is list and not count:
         return b"\x45"
     if len(elements) < 255 and count < 256:
-        return b"%c%c%c%b" % (code - 0x10, len(elements) + 1, count, elements)
+        return b"%c%c%c%b" % (code - _WIDE_BIT, len(elements) + 1, count, elements)
     return struct.pack(">BII", code, len(elements) + 4, count) + elements
 
 
@@ -369,7 +375,7 @@ def _wide(kind: type, value: Any) -> bytes:
         value = value.encode("utf-32-be", "surrogatepass")
     if code in _FIXED:
         return _FIXED[code][0].pack(value)
-    if code < 0xC0:
+    if code < _FIRST_COMPOUND:
         data: bytes = value if kind is bytes else _text_bytes(kind, value)
         return _SIZE.pack(len(data)) + data
     count, elements = _elements(kind, value)

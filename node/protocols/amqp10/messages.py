@@ -117,7 +117,7 @@ def _record_of(message: Message) -> pb.Record:
     if properties.reply_to:
         fields["reply-to"] = stored.reply_name(message)
     if jms.DELIVERY_TIME in message.annotations or jms.DELIVERY_DELAY in message.annotations:
-        _delay(record, message)
+        _set_delay(record, message)
     for name, value in message.annotations.items():
         if name in jms.RECURRENCE:
             text = f"{name} needs an address such as queue://NAME"
@@ -131,7 +131,7 @@ def _record_of(message: Message) -> pb.Record:
     for name, value in list(fields.items())[:_HEADERS_MAX]:
         if not is_ordinary_name(name) or name in _OWN_HEADERS:
             continue
-        if typed := _typed(value):
+        if typed := _typed_header_value(value):
             kind, data = typed
             record.headers.add(name=name, type=kind, value=data)
     if message.header.ttl is not None:
@@ -144,19 +144,19 @@ def _record_of(message: Message) -> pb.Record:
 def routing_headers(fields: Mapping[Any, Any]) -> Iterator[pb.Header]:
     """Converts annotations and application properties. Exchanges match no standard property."""
     for name, value in fields.items():
-        if isinstance(name, str) and (typed := _typed(value)):
+        if isinstance(name, str) and (typed := _typed_header_value(value)):
             kind, data = typed
             yield pb.Header(name=name, type=kind, value=data)
 
 
-def _delay(record: pb.Record, message: Message) -> None:
+def _set_delay(record: pb.Record, message: Message) -> None:
     if due_ms := jms.milliseconds(message, jms.DELIVERY_TIME):
         record.deliver_at_ms = due_ms
     elif delay_ms := jms.milliseconds(message, jms.DELIVERY_DELAY):
         record.delay_ms = delay_ms
 
 
-def _typed(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
+def _typed_header_value(value: Any) -> tuple[pb.HeaderType, bytes | None] | None:
     """Returns the type and the bytes of a record header, or None for a value that is not scalar."""
     if type(value) in (str, Symbol):
         return pb.HEADER_TYPE_STRING, value.encode()
@@ -178,7 +178,11 @@ def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
     outcome instead would bring its message back for ever."""
     headers = b""
     for name, value in islice(annotations.items(), _ADDED_MAX):
-        if name.startswith("x-") and is_ordinary_name(name) and (typed := _typed(value)):
+        if (
+            name.startswith("x-")
+            and is_ordinary_name(name)
+            and (typed := _typed_header_value(value))
+        ):
             kind, data = typed
             header = pb.Header(name=name, type=kind, value=data)
             encoded = pb.Record(headers=[header]).SerializeToString()
@@ -189,19 +193,19 @@ def annotation_headers(annotations: Mapping[str, Any]) -> bytes:
 
 def _added_annotations(record: pb.Record) -> dict[str, Any]:
     """Reverses `annotation_headers`. The publisher's own values keep their exact types."""
-    is_own = record.protocol_data[:1] == stored.PROTOCOL
-    prefix = "x-" if is_own else "x-opt-"  # Other protocols have such headers of their own.
+    is_from_amqp10 = record.protocol_data[:1] == stored.PROTOCOL
+    prefix = "x-" if is_from_amqp10 else "x-opt-"  # Other protocols have such headers of their own.
     headers = {
         one.name: one
         for one in record.headers
         if one.name.startswith(prefix) and not one.name.startswith("x-quorumq-")
     }
-    if headers and is_own:
+    if headers and is_from_amqp10:
         with suppress(DecodeError):
             message, _, _ = stored.parse_data(record.protocol_data)
             for name, value in (message.annotations | message.application_properties).items():
                 header = headers.get(name)
-                if header is not None and _typed(value) == (header.type, header.value):
+                if header is not None and _typed_header_value(value) == (header.type, header.value):
                     del headers[name]
     return {name: header_value(header) for name, header in headers.items()}
 
@@ -281,7 +285,7 @@ def _around_body(
     if is_jms:  # A consumer that forwards an occurrence must not start another schedule.
         for name in jms.RECURRENCE:
             message.annotations.pop(name, None)
-    head = _annotated(message, hop, annotations)
+    head = _header_and_annotations(message, hop, annotations)
     _, _, expires, _ = hop
     if is_jms and message.properties.absolute_expiry_time and not expires:
         # A JMS client would discard this dead letter, or occurrence of a schedule, as expired.
@@ -306,7 +310,7 @@ _basic_head_cached: Callable[..., tuple[bytes, bool]] = lru_cache(maxsize=256)(_
 
 
 def _before_body(message: Message, hop: _Hop, annotations: Mapping[str, Any] | None) -> bytes:
-    sections = _annotated(message, hop, annotations)
+    sections = _header_and_annotations(message, hop, annotations)
     if message.properties != _NO_PROPERTIES:
         sections += message.properties.encode()
     if message.application_properties:
@@ -314,7 +318,7 @@ def _before_body(message: Message, hop: _Hop, annotations: Mapping[str, Any] | N
     return sections
 
 
-def _annotated(message: Message, hop: _Hop, added: Mapping[str, Any] | None) -> bytes:
+def _header_and_annotations(message: Message, hop: _Hop, added: Mapping[str, Any] | None) -> bytes:
     """Returns the header and the message annotations."""
     failures, is_first, expires, route = hop
     own = message.header

@@ -1,7 +1,9 @@
 """Reads the filters of a link that consumes a stream queue.
 
 A filter that is unknown or invalid is not applied. The client learns this from the node's attach,
-which lists the others.
+which lists the applied ones.
+
+SQL and property filters become *tests*: predicates that a message must all pass.
 """
 
 from __future__ import annotations
@@ -58,12 +60,12 @@ class StreamFilters:
         self._tests: list[_Test] = []
         seen = set[str]()
         for name, given in wanted.items():
-            descriptor, value = _described(name, given)
+            descriptor, value = _with_descriptor(name, given)
             kind = _kind_of(descriptor)
             if kind is not None and kind not in seen:
                 seen.add(kind)
                 with suppress(ValueError, SelectorError):
-                    self._add(kind, value)
+                    self._apply_filter(kind, value)
                     self.applied[name] = Described(descriptor, value)
 
     def options(self, queue: str, wall_ms: Callable[[], int]) -> StreamOptions:
@@ -79,7 +81,8 @@ class StreamFilters:
         is_selected = all(test(values) for test in self._tests)
         return is_selected, values.spent_us
 
-    def _add(self, kind: str, value: Any) -> None:
+    def _apply_filter(self, kind: str, value: Any) -> None:
+        """Raises ValueError or SelectorError if the filter is to be ignored."""
         if kind == _OFFSET:
             self._start = _start(value)
         elif kind == _VALUES and isinstance(value, str | list):
@@ -99,14 +102,14 @@ class StreamFilters:
 def has_stream_filter(source: Source | None) -> bool:
     """Returns whether a link has a filter that only the consumers of streams use."""
     filters = source.filter.items() if source else ()
-    return any(_kind_of(_described(name, given).descriptor) for name, given in filters)
+    return any(_kind_of(_with_descriptor(name, given).descriptor) for name, given in filters)
 
 
 def _kind_of(descriptor: object) -> str | None:
     return _DESCRIPTORS.get(descriptor) if isinstance(descriptor, int | str) else None
 
 
-def _described(name: str, given: object) -> Described:
+def _with_descriptor(name: str, given: object) -> Described:
     """Early clients of RabbitMQ left out the descriptor."""
     return given if isinstance(given, Described) else Described(Symbol(name), given)
 
@@ -125,6 +128,7 @@ def _start(value: object) -> StreamStart:
 
 
 def _field_test(kind: str, field: object, reference: object) -> _Test:
+    """Compares a field with `reference`. Null asks whether an application property exists."""
     if not isinstance(field, str) or (kind == _PROPERTIES and field not in _FIELDS):
         raise ValueError("there is no such field")
     if reference is None and kind == _APPLICATION:
@@ -137,6 +141,7 @@ def _field_test(kind: str, field: object, reference: object) -> _Test:
 def _matcher(reference: object) -> Callable[[object], bool]:
     """A string may begin with `&p:` for a prefix, `&s:` for a suffix, or `&&` for one `&`."""
     if not isinstance(reference, str) or isinstance(reference, Symbol) or reference[:1] != "&":
+        # Without a modifier, the value must be equal.
         if (wanted := _comparable(reference)) is None:
             raise ValueError("it is not a simple value")
         return partial(are_equal, wanted)

@@ -53,7 +53,7 @@ class MqttConnection(PhasedConnection):
         self._keep_alive: KeepAlive | None = None
         self._ping_search: asyncio.TimerHandle | None = None
         self._error: MqttError | None = None  # the first failure, which the client is told
-        self._is_awake = False  # A call of `_take_delivery_turn` is pending.
+        self._is_delivery_scheduled = False  # A call of `_take_delivery_turn` is pending.
         self._is_terminated = False
 
     # --- what the conversation and the session use
@@ -98,8 +98,8 @@ class MqttConnection(PhasedConnection):
         asyncio.get_running_loop().call_soon(self.intake.advance)
 
     def wake(self) -> None:
-        if not self._is_awake:
-            self._is_awake = True
+        if not self._is_delivery_scheduled:
+            self._is_delivery_scheduled = True
             asyncio.get_running_loop().call_soon(self._take_delivery_turn)
 
     def lose(self, why: RequestRefused) -> None:
@@ -112,7 +112,7 @@ class MqttConnection(PhasedConnection):
         if turns.is_exhausted:
             turns.defer(self._take_delivery_turn)
         else:
-            self._is_awake = False
+            self._is_delivery_scheduled = False
             turns.run(self._deliver)
 
     def _deliver(self) -> None:
@@ -198,15 +198,17 @@ class MqttConnection(PhasedConnection):
         try:
             has_more = all(self._decode_ahead() for _ in range(_DECODED_AHEAD_MAX))
             # A ping cannot be found in a socket that is not read, so one is assumed to be there.
-            unheard = None if self.intake.is_reading else self._keep_alive
+            unread_keep_alive = None if self.intake.is_reading else self._keep_alive
             if is_found := self._packets.take_ping():
                 self._count_received(Kind.PINGREQ, size=2)
-            if is_found or (unheard is not None and unheard.take_presumed_ping()):
+            if is_found or (
+                unread_keep_alive is not None and unread_keep_alive.take_presumed_ping()
+            ):
                 self._session.execute(Ping(), 0)
         except Exception as failure:
             self.fail(failure)
             return
-        if has_more or unheard is not None or not self._packets.is_searched:
+        if has_more or unread_keep_alive is not None or not self._packets.is_searched:
             self._search_ping_soon()
 
     def _is_held_up(self) -> bool:
@@ -292,6 +294,7 @@ class MqttConnection(PhasedConnection):
             await self._linger(GOODBYE_S)
 
     def _farewell(self) -> bytes:
+        """Returns the packet that tells the client of the failure, or nothing."""
         if (error := self._error) is None:
             return b""
         if self._conversation is not None:
@@ -311,7 +314,7 @@ class MqttConnection(PhasedConnection):
     def _on_finished(self, task: object) -> None:
         super()._on_finished(task)
         if not self.is_lost:
-            self._give_up_at = inf
+            self._give_up_at = inf  # `_give_up_in` would keep an earlier deadline.
             self._give_up_in(GOODBYE_S)
 
 
@@ -336,7 +339,7 @@ class KeepAlive:
         self.heard_at = asyncio.get_running_loop().time()
         self._excused_at = self.heard_at
         self._presumed_at = self.heard_at
-        self._set(self.heard_at + self._silence_s)
+        self._check_at(self.heard_at + self._silence_s)
 
     def cancel(self) -> None:
         self._timer.cancel()
@@ -350,7 +353,7 @@ class KeepAlive:
             self._presumed_at = now
         return is_due
 
-    def _set(self, due_at: float) -> None:
+    def _check_at(self, due_at: float) -> None:
         self._timer = asyncio.get_running_loop().call_at(due_at, self._check, due_at)
 
     def _check(self, due_at: float) -> None:
@@ -359,8 +362,8 @@ class KeepAlive:
             self._excused_at = now
         silent_at = max(self.heard_at, self._excused_at) + self._silence_s
         if silent_at > due_at:
-            self._set(max(silent_at, now + _LATE_S))
+            self._check_at(max(silent_at, now + _LATE_S))
         elif now > due_at + _LATE_S:  # After a stall of the node, input may be waiting.
-            self._set(now + _LATE_S)
+            self._check_at(now + _LATE_S)
         else:
             self._on_silence()

@@ -129,7 +129,7 @@ class Reader:
             else:
                 read_value, _ = _FORMATS[key]
                 value = values[key] = read_value(reader)
-                if (key in _SWITCHES and value > 1) or (key in _POSITIVE and not value):
+                if (key in _ZERO_OR_ONE and value > 1) or (key in _POSITIVE and not value):
                     raise protocol_error(f"the property {Property(key).name} cannot be {value}")
         return values
 
@@ -183,10 +183,11 @@ _FORMATS: dict[int, _Format] = {
     Property.RECEIVE_MAXIMUM: _SHORT,
     Property.TOPIC_ALIAS_MAXIMUM: _SHORT,
     Property.TOPIC_ALIAS: _SHORT,
+    # `Reader.properties` reads the pairs itself, so this reader is never called.
     Property.USER_PROPERTY: (Reader.rest, lambda pair: string(pair[0]) + string(pair[1])),
     Property.MAXIMUM_PACKET_SIZE: _LONG,
 }
-_SWITCHES = (
+_ZERO_OR_ONE = (
     Property.PAYLOAD_FORMAT,
     Property.REQUEST_PROBLEM_INFORMATION,
     Property.REQUEST_RESPONSE_INFORMATION,

@@ -1,4 +1,7 @@
-"""Decodes the packets that clients send, and rejects those that the specifications forbid."""
+"""Decodes the packets that clients send, and rejects those that the specifications forbid.
+
+A packet's first byte, `first`, has its `Kind` in the high four bits and flags in the low four.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,9 @@ _DUPLICATE = 0x08
 # The options of a subscription.
 _NO_LOCAL = 0x04
 _RETAIN_AS_PUBLISHED = 0x08
+_MAXIMUM_QOS = 0x03
+_RESERVED_OPTIONS_V5 = 0xC0
+_RESERVED_OPTIONS_V3 = 0xFC
 
 
 class Kind(IntEnum):
@@ -156,7 +162,8 @@ def without_unused_flags(first: int) -> int:
     kind = first >> 4
     if kind == Kind.PUBLISH:
         return first if first & _QOS else first & ~_DUPLICATE
-    return kind << 4 | (2 if kind in (Kind.PUBREL, Kind.SUBSCRIBE, Kind.UNSUBSCRIBE) else 0)
+    required_flags = 2 if kind in (Kind.PUBREL, Kind.SUBSCRIBE, Kind.UNSUBSCRIBE) else 0
+    return kind << 4 | required_flags
 
 
 def decode_connect(reader: Reader, level: int) -> Connect:
@@ -250,9 +257,9 @@ def decode_subscribe(reader: Reader, is_v5: bool, is_bridge: bool) -> Iterator[S
     def read_request() -> SubscribeRequest:
         topic_filter = reader.string()
         options = reader.byte()
-        if options & (0xC0 if is_v5 else 0xFC):
+        if options & (_RESERVED_OPTIONS_V5 if is_v5 else _RESERVED_OPTIONS_V3):
             raise malformed("a reserved bit of the subscription options is set")
-        qos = options & 3
+        qos = options & _MAXIMUM_QOS
         retain_handling = options >> 4
         if qos == 3 or retain_handling == 3:
             raise protocol_error(f"the subscription options 0x{options:02X} are invalid")

@@ -117,6 +117,8 @@ class SqsServer(HttpServer):
                 if self.is_draining or not request.content.is_eof():
                     response.force_close()
                 client_of(request).sent_bytes += len(answer.body)
+                # A response that counts against the memory budget is written here, so that its
+                # share is freed only afterwards. aiohttp writes any other after the return.
                 if transfer.hold(len(answer.body)):
                     with transfer.waiting_for_client():
                         await response.prepare(request)
@@ -141,21 +143,21 @@ class SqsServer(HttpServer):
                 transfer.charge_to(self._callers.user_of_key(claim[1]))
             body = await receive_body(request, REQUEST_BYTES_MAX, transfer)
             with self.listener.busy(transport):
-                context = await self._caller(request, transport, body)
+                context = await self._authenticate(request, transport, body)
                 transfer.charge_to(context.principal.name)
                 with self.slots.taken(context.principal.restricted_name):
-                    parts = self._parts(request, transport, body)
+                    parts = self._sqs_request(request, transport, body)
                     return await self._protocol.handle(parts, context)
         except ConnectionError:
             raise
         except Exception as failure:
-            parts = self._parts(request, transport, body)
+            parts = self._sqs_request(request, transport, body)
             operation = _operation(request)
             return error_response(parts, _as_error(failure), operation or UNKNOWN_OPERATION)
         finally:
             self._counters.calls_now -= 1
 
-    async def _caller(
+    async def _authenticate(
         self, request: web.BaseRequest, transport: asyncio.Transport, body: bytes
     ) -> RequestContext:
         """Returns the context of an authenticated caller. Raises RequestRefused or SqsError."""
@@ -180,7 +182,9 @@ class SqsServer(HttpServer):
             )
             head_bytes = len(request.raw_path) + sum(map(len, request.headers.values()))
             if head_bytes > _QUICK_HEAD_BYTES:
-                context.credentials = await connection.turns.call(partial(_evaluated, context))
+                context.credentials = await connection.turns.call(
+                    partial(_precomputed_credentials, context)
+                )
             try:
                 await self._callers.authenticate(_operation(request) or "SQS", context)
             except RequestRefused as refused:
@@ -190,7 +194,7 @@ class SqsServer(HttpServer):
             self.guard.check_is_program(request.method, request.headers)
         return context
 
-    def _parts(
+    def _sqs_request(
         self, request: web.BaseRequest, transport: asyncio.Transport, body: bytes
     ) -> SqsRequest:
         headers = request.headers
@@ -243,7 +247,7 @@ async def _write_in_pieces(response: web.StreamResponse, body: bytes | bytearray
         await asyncio.sleep(0)
 
 
-def _evaluated(context: RequestContext) -> Callable[[], Credentials | None]:
+def _precomputed_credentials(context: RequestContext) -> Callable[[], Credentials | None]:
     """Returns a function that repeats the outcome of `context.credentials` without its work."""
     outcome: Future[Credentials | None] = Future()
     try:

@@ -11,6 +11,9 @@ else is in `protocol_data`. That is a stored format, which every later release m
         x   AWSTraceHeader
         t   the DataType of each attribute whose header does not imply it, by name
         a   the attributes whose names are not allowed for headers, by name, as in a request
+
+That object is called the *details*. Functions that return `Steps` yield their estimated cost in
+microseconds, so that a large message does not stall the event loop.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ _KEY_BYTES_MAX = 16 << 10
 _HEADER_US = 10  # the estimated time to convert one header
 _CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
 _BROKER_PREFIX = "quorumq-"
-_LETTER_PREFIX = "quorumq-dead-letter-"
+_DEAD_LETTER_PREFIX = "quorumq-dead-letter-"
 _HEADER_NAME_BYTES_MAX = 200
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _DOUBLE = struct.Struct(">d")
@@ -82,7 +85,7 @@ class StoredMessage:
     """Holds a message that was read from a record, and what its dead-letter headers say."""
 
     message: SqsMessage
-    text: str
+    text: str  # the body as it is delivered, in base64 if SQS cannot carry it as text
     is_base64: bool
     # There is one entry for each time that the record was dead-lettered, oldest first.
     dead_letters: list[dict[str, bytes]] = field(default_factory=list)
@@ -124,6 +127,7 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
 
 
 def base64_text(data: bytes) -> Steps[str]:
+    # Pieces of a multiple of three bytes need no padding, so their encodings can be joined.
     pieces = (data[at : at + 3 * STEP_BYTES] for at in range(0, len(data), 3 * STEP_BYTES))
     encoded = bytearray()
     yield from append_parts(encoded, map(base64.b64encode, pieces))
@@ -184,8 +188,10 @@ def _header_of(attribute: MessageAttribute) -> tuple[pb.HeaderType, bytes, str]:
 def _read_header(header: pb.Header, stored: StoredMessage, *, is_text: bool) -> None:
     name = header.name
     attributes = stored.message.attributes
-    if name.startswith(_LETTER_PREFIX):  # Only the broker can set these, and `reason` comes first.
-        name = name.removeprefix(_LETTER_PREFIX)
+    if name.startswith(
+        _DEAD_LETTER_PREFIX
+    ):  # Only the broker can set these, and `reason` comes first.
+        name = name.removeprefix(_DEAD_LETTER_PREFIX)
         if name == "reason" or not stored.dead_letters:
             stored.dead_letters.append({})
         stored.dead_letters[-1][name] = header.value
@@ -217,9 +223,11 @@ def _read_details(data: bytes, message: SqsMessage) -> Steps[None]:
         return
     if not isinstance(details, dict):
         return
-    message.sender = _member(details, "s")
-    message.deduplication_id = _member(details, "d")
-    message.trace_header = _member(details, "x")
+    message.sender = _text_member(details, "s")
+    message.deduplication_id = _text_member(details, "d")
+    message.trace_header = _text_member(details, "x")
+    # Attributes without a header ("a") or with a type of their own ("t") are put in the form of
+    # a request, so that they pass the same checks.
     attributes = message.attributes
     given: dict[str, Any] = details["a"] if isinstance(details.get("a"), dict) else {}
     types = details.get("t")
@@ -234,7 +242,7 @@ def _read_details(data: bytes, message: SqsMessage) -> Steps[None]:
                     attributes[name] = parse_attribute(name, value)
 
 
-def _member(details: dict[str, Any], name: str) -> str:
+def _text_member(details: dict[str, Any], name: str) -> str:
     value = details.get(name)
     return value if isinstance(value, str) and not NOT_TEXT.search(value) else ""
 

@@ -62,7 +62,7 @@ class QueueAdministration(QueueOperations):
             declared, is_new = await self._api.queues.declare(name, spec, call.context)
             queue = self._resolver.parsed(declared)
         if not is_new:
-            self._check_equal(queue, wanted, call)
+            self._require_same_attributes(queue, wanted, call)
         report_without_effect(queue, wanted, call, is_change=is_new)
         return {"QueueUrl": self._resolver.url(name, call)}
 
@@ -87,13 +87,14 @@ class QueueAdministration(QueueOperations):
         wanted = _READABLE if "All" in names else frozenset(names)
         counts: dict[str, str] = {}
         if not wanted.isdisjoint(_COUNTS):
-            counts = await self._counts(queue, call, is_required=any(n in _COUNTS for n in names))
+            is_asked_by_name = any(name in _COUNTS for name in names)  # and not just by "All"
+            counts = await self._message_counts(queue, call, is_required=is_asked_by_name)
         attributes = {
             "QueueArn": self._resolver.arn(queue.name),
             **counts,
             "CreatedTimestamp": str(queue.queue.created_at_ms // 1000),
             "LastModifiedTimestamp": str(queue.queue.modified_at_ms // 1000),
-            **self._writable(queue, call),
+            **self._settable_attributes(queue, call),
         }
         attributes = {name: value for name, value in attributes.items() if name in wanted}
         call.warnings += queue_attributes.without_effect(attributes)
@@ -117,7 +118,7 @@ class QueueAdministration(QueueOperations):
         """Refuses a change that SQS would apply to delayed messages, whose due times are fixed."""
         if delay_s == queue.delay_s:
             return
-        counts = await self._counts(queue, call, is_required=True)
+        counts = await self._message_counts(queue, call, is_required=True)
         if int(counts["ApproximateNumberOfMessagesDelayed"]):
             raise SqsError(
                 "InvalidAttributeValue",
@@ -140,7 +141,7 @@ class QueueAdministration(QueueOperations):
                     f" needs. Set it to {DEDUPLICATION_WINDOW_MS}."
                 )
 
-    def _writable(self, queue: SqsQueue, call: SqsCall) -> dict[str, str]:
+    def _settable_attributes(self, queue: SqsQueue, call: SqsCall) -> dict[str, str]:
         """Returns the attributes with the redrive policy that the subscription has now."""
         config = queue.queue.subscription_config
         if not (config.dead_letter_topic and config.failed_attempts_max):
@@ -154,10 +155,12 @@ class QueueAdministration(QueueOperations):
         is_current = self._are_equal("RedrivePolicy", stored, policy)
         return queue.attributes | {"RedrivePolicy": stored if is_current else policy}
 
-    def _check_equal(self, queue: SqsQueue, wanted: Mapping[str, str], call: SqsCall) -> None:
+    def _require_same_attributes(
+        self, queue: SqsQueue, wanted: Mapping[str, str], call: SqsCall
+    ) -> None:
         current = {
             "KmsDataKeyReusePeriodSeconds": queue_attributes.KEY_REUSE_DEFAULT,
-            **self._writable(queue, call),
+            **self._settable_attributes(queue, call),
         }
         for name, value in wanted.items():
             if not self._are_equal(name, value, current.get(name, "")):
@@ -179,7 +182,10 @@ class QueueAdministration(QueueOperations):
                 policy["deadLetterTargetArn"] = self._resolver.name_in(arn)
         return bool(first == second)
 
-    async def _counts(self, queue: SqsQueue, call: SqsCall, *, is_required: bool) -> dict[str, str]:
+    async def _message_counts(
+        self, queue: SqsQueue, call: SqsCall, *, is_required: bool
+    ) -> dict[str, str]:
+        """Returns the `_COUNTS`. A temporary failure omits them all, unless `is_required`."""
         request = pb.DescribeSubscriptionRequest(
             topic=queue.queue.topic,
             name=queue.queue.subscription,

@@ -25,6 +25,7 @@ ALGORITHM = "AWS4-HMAC-SHA256"
 CLOCK_SKEW_S_MAX = 15 * 60
 EXPIRES_S_MAX = 7 * 86_400
 _INLINE_BYTES_MAX = 256 << 10
+# KEY/DAY/REGION/SERVICE/aws4_request. Everything after the key id is the credential scope.
 _CREDENTIAL = re.compile(r"([^/]*)/(([0-9]{8})/[!-.0-~]{0,64}/([^/]{1,64})/aws4_request)")
 _TIME = re.compile(r"[0-9]{8}T[0-9]{6}Z")
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -118,7 +119,8 @@ def error_of(refused: RequestRefused, context: RequestContext) -> SqsError | Req
 
 
 def _header_fields(header: str, headers: Mapping[str, str]) -> _SignatureFields:
-    given = dict(part.strip().partition("=")[::2] for part in header[len(ALGORITHM) :].split(","))
+    parts = (part.strip().partition("=") for part in header[len(ALGORITHM) :].split(","))
+    given = {name: value for name, _, value in parts}
     time = headers.get("X-Amz-Date") or _time_of_date(headers.get("Date", ""))
     try:
         return _SignatureFields(

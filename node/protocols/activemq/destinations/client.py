@@ -115,7 +115,7 @@ class Client:
         the same id is not stored.
         """
         if message.destination.name == SCHEDULER:
-            return self._manage(message, done)
+            return self._ask_scheduler(message, done)
         try:
             within = None if transaction is None else self._transactions.get(transaction)
         except DestinationError as error:
@@ -136,7 +136,7 @@ class Client:
         """Creates a destination if necessary, and checks the right to send to it."""
         await self._sender.prepare(destination)
 
-    async def _manage(self, request: Message, done: SendListener) -> None:
+    async def _ask_scheduler(self, request: Message, done: SendListener) -> None:
         """Executes a request to the scheduler, and answers it with its first failure."""
         first_failure: DestinationError | None = None
 
@@ -166,7 +166,7 @@ class Client:
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
         require_supported(options)
         selector = _compiled(options.selector)
-        durable = self._durable(options, selector) if options.durable_name else None
+        durable = self._durable_subscriber(options, selector) if options.durable_name else None
         subscription = Subscription(
             options, receiver, self._parts, self._settlements, self._transactions, self._tags
         )
@@ -218,7 +218,9 @@ class Client:
         for subscription in self._subscriptions:
             yield from subscription.states()
 
-    def _durable(self, options: SubscribeOptions, selector: Selector | None) -> Subscriber:
+    def _durable_subscriber(
+        self, options: SubscribeOptions, selector: Selector | None
+    ) -> Subscriber:
         """Validates the options of a durable subscriber, and returns its definition."""
         members = members_of(options.destination)
         name = options.durable_name
@@ -258,7 +260,7 @@ class Client:
             if (failure := ended.failure) is not None:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
-                acks, afterwards = await enlist(
+                acks, due_after_commit = await enlist(
                     held, stack, lambda delivered: delivered.feed.can_reject()
                 )
                 await self._sender.commit(ended, [*acks, *other_acks])
@@ -274,7 +276,7 @@ class Client:
         finally:
             messages = ended.buffer.clear()
         self._parts.new_context().client.published += len(messages)
-        for taken, disposition, cause in afterwards:
+        for taken, disposition, cause in due_after_commit:
             self._settlements.settle(taken, disposition, cause)
 
     def rollback(self, transaction: Hashable) -> None:

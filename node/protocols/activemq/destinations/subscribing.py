@@ -2,6 +2,9 @@
 
 The *members* of a destination are its comma-separated parts, each of which may be a pattern. Every
 matching queue or topic gets a `Feed`, including those that are created later.
+
+A `Subscriber` defines the queues that keep the messages of topics for a durable subscription or for
+the consumer of a virtual topic. Those queues are read in place of the topics.
 """
 
 from __future__ import annotations
@@ -42,7 +45,12 @@ from node.protocols.activemq.destinations.targets import require_visible
 from node.protocols.activemq.destinations.temporaries import OwnTemporaries
 
 FEEDS_MAX = 1_000  # of one subscription
-_SKIPPED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND", "PERMISSION_DENIED")
+_OPTIONAL_TARGET_REFUSALS = (
+    "TOPIC_NOT_FOUND",
+    "TOPIC_REPLACED",
+    "SUBSCRIPTION_NOT_FOUND",
+    "PERMISSION_DENIED",
+)
 
 
 class _FeedTarget(NamedTuple):
@@ -87,9 +95,9 @@ class FeedAttacher:
         self._is_following = False  # `_follow` is running.
 
     async def open(self, temporaries: OwnTemporaries) -> None:
-        await self.parts.retrying(self._create)
+        await self.parts.retrying(self._create_missing)
         if self._options.is_browser and not any(part.is_topic for part in self._members):
-            self._browse(await self._wanted(), temporaries)
+            self._browse(await self._find_targets(), temporaries)
             return
         self._last_old_topic = self._directory.last_topic_number
         for member in self._members:
@@ -101,7 +109,7 @@ class FeedAttacher:
             self.subscription.on_stop.append(self._api.watch(self._catalog_changed))
             self._catalog_changed()
 
-    async def _create(self, context: RequestContext) -> None:
+    async def _create_missing(self, context: RequestContext) -> None:
         """Checks the caller's rights, and creates the queues and topics that do not exist."""
         has_pattern = any(member.is_pattern for member in self._members)
         await self._api.catch_up(context, is_thorough=has_pattern)
@@ -123,7 +131,7 @@ class FeedAttacher:
 
     # --- what to read ----------------------------------------------------------------------------
 
-    async def _wanted(self) -> dict[str, _FeedTarget]:
+    async def _find_targets(self) -> dict[str, _FeedTarget]:
         """Returns the queues and topics to read, by storage id. All consumers with patterns search
         again after a change, so the search is paced."""
         return await self.parts.api.work.run(self._search())
@@ -181,13 +189,13 @@ class FeedAttacher:
             yield _FeedTarget(found, member, is_required=True)
         elif member.kind is Kind.QUEUE and member.is_pattern:
             for queue in directory.queues(namespace, member.name):
-                yield from self._of_queue(queue, is_required=False)
+                yield from self._queue_targets(queue, is_required=False)
         elif member.kind is Kind.QUEUE:
             if (named := directory.queue(namespace, member.name)) is None:
                 raise _deleted(member.name)
-            yield from self._of_queue(named, is_required=True)
+            yield from self._queue_targets(named, is_required=True)
 
-    def _of_queue(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_FeedTarget]:
+    def _queue_targets(self, queue: NamedQueue, *, is_required: bool) -> Iterator[_FeedTarget]:
         """Yields the queue. A virtual topic's queue may have a second one, for direct sends."""
         destination = Destination(Kind.QUEUE, queue.name)
         yield _FeedTarget(queue, destination, is_required)
@@ -223,12 +231,12 @@ class FeedAttacher:
 
     async def _attach_missing(self) -> None:
         last_topic = self._directory.last_topic_number
-        for key, wanted in (await self._wanted()).items():
+        for key, wanted in (await self._find_targets()).items():
             if key not in self.subscription.feeds and not self.subscription.is_stopped:
                 try:
                     await self.parts.retrying(partial(self._attach, wanted))
                 except RequestRefused as refused:
-                    if wanted.is_required or refused.reason not in _SKIPPED:
+                    if wanted.is_required or refused.reason not in _OPTIONAL_TARGET_REFUSALS:
                         raise
         # A topic that a grant or a renaming adds later must not be read from its start.
         self._last_old_topic = last_topic

@@ -4,7 +4,8 @@ WireFormatInfo -> ConnectionInfo and login -> commands -> RemoveInfo -> Shutdown
 
 Commands take effect in order. Sends, acknowledgements and commits only begin in order, and any
 other command that has to wait pauses the input. If the socket closes, the commands that have been
-received are still executed.
+received are still executed. The connection is released once `_finish` has completed and the
+socket has closed, in either order.
 
 `asked` is the id of a command that wants a response, or None.
 """

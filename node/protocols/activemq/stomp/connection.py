@@ -1,7 +1,10 @@
 """Runs one STOMP connection.
 
 Frames start in the order of their arrival. SEND and ACK overlap, and a frame that has to wait for
-the cluster holds back the later ones.
+the cluster holds back the later ones. Each frame gets an `Answer`, which becomes its RECEIPT or
+ERROR. This module handles CONNECT, which creates the `Session` that executes all other frames.
+
+`PhasedConnection` drives the input through `_start_next`, and calls `_finish` to close.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from quorumq.channel import CLUSTER_ID_HEADER
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 UNREAD_BYTES_MAX = 1 << 20
+_INT32_MAX = (1 << 31) - 1
 # This many headers, or items searched for an ACK, use up one step of the connection's turn.
 _HEADERS_PER_STEP = 8
 _SEARCHED_PER_STEP = 512
@@ -56,7 +60,7 @@ class StompConnection(PhasedConnection):
         self._session: Session | None = None
         self._heartbeats = handshake.Heartbeats()
         self._session_closed = asyncio.Event()
-        self._has_failed = False
+        self._has_sent_fatal_error = False
 
     # --- the WebSocket subclass overrides these to wrap each frame in a message
 
@@ -92,7 +96,7 @@ class StompConnection(PhasedConnection):
         self.send_frame("ERROR", headers, body)
         if is_fatal:
             self.log_closing(text)
-            self._has_failed = True
+            self._has_sent_fatal_error = True
             self._answers.end()
             self.end_input()
 
@@ -103,7 +107,7 @@ class StompConnection(PhasedConnection):
 
     def add_details(self, info: ConnectionInfo) -> None:
         super().add_details(info)
-        info.heartbeat_ms = min(self._heartbeats.receive_ms, (1 << 31) - 1)
+        info.heartbeat_ms = min(self._heartbeats.receive_ms, _INT32_MAX)
 
     def held_messages(self) -> int:
         return 0 if self._session is None else self._session.held_messages
@@ -196,7 +200,7 @@ class StompConnection(PhasedConnection):
         self._frames.is_trusted = True
         self._begin_heartbeats(heartbeats)
         self.on_logged_in()
-        answer.receipt = None
+        answer.receipt = None  # CONNECTED is the only reply.
         answer.finish()
 
     def _begin_heartbeats(self, heartbeats: handshake.Heartbeats) -> None:
@@ -213,6 +217,7 @@ class StompConnection(PhasedConnection):
         error = failure_of(failure)
         if self._phase is Phase.TAKING:
             self.end_input()
+            # This answer belongs to no frame. It puts the ERROR behind the pending receipts.
             self._answers.expect("", None).finish(error)
 
     def close(self, why: str) -> None:
@@ -245,7 +250,7 @@ class StompConnection(PhasedConnection):
         if (receipt := self._answers.last_receipt) is not None:
             self.send_frame("RECEIPT", {"receipt-id": receipt})
         self._give_up_in(GOODBYE_S)
-        if self._has_failed:
+        if self._has_sent_fatal_error:
             await self._linger()
 
     def _on_finished(self, task: object) -> None:

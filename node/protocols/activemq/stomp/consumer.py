@@ -66,9 +66,7 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         raise StompError("Invalid Subscription: cannot durably subscribe to a Queue destination!")
     if is_browser and version is Version.V1_0:
         raise StompError("browsing a queue requires STOMP 1.1 or later")
-    prefetch = TOPIC_PREFETCH if destination.is_topic else QUEUE_PREFETCH
-    if is_browser or durable:
-        prefetch = BROWSER_PREFETCH if is_browser else DURABLE_PREFETCH
+    prefetch = _default_prefetch(destination, is_browser=is_browser, is_durable=bool(durable))
     if destination.is_topic:
         _refuse_subscriber_queue(frame)
     elif frame.flag("exclusive"):
@@ -91,6 +89,14 @@ def options_of(frame: Frame, destination: Destination, version: Version) -> Subs
         raise StompError(f"the header {error}") from None
     # STOMP cannot pull, so a window of 0 would never deliver anything.
     return replace(options, prefetch=max(options.prefetch or 0, 1))
+
+
+def _default_prefetch(destination: Destination, *, is_browser: bool, is_durable: bool) -> int:
+    if is_browser:
+        return BROWSER_PREFETCH
+    if is_durable:
+        return DURABLE_PREFETCH
+    return TOPIC_PREFETCH if destination.is_topic else QUEUE_PREFETCH
 
 
 def _refuse_subscriber_queue(frame: Frame) -> None:
@@ -137,6 +143,7 @@ def _selector(text: str) -> str:
     try:
         admit_selector(_CONVERTING + text)
     except SelectorError as error:
+        # The position must refer to the client's text, which lacks the prefix.
         position = max(error.position - len(_CONVERTING), 1)
         problem = str(error).partition(": ")[2]
         raise StompError(f"the selector is invalid at character {position}: {problem}") from None
@@ -166,6 +173,7 @@ class Consumer:
         self._has_ack_header = connection.version is Version.V1_2 and not options.is_auto_ack
 
     def close(self, *, counts_deliveries: bool = True) -> None:
+        """Without `counts_deliveries`, unacknowledged messages return as if never delivered."""
         self.subscription.close(last_seen_tag=None if counts_deliveries else 0)
 
     def room(self) -> int:

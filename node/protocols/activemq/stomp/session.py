@@ -84,7 +84,7 @@ class Session:
         message = message_of(frame, names, message_id, self.wall_ms())
         if transaction is None:
             return self.client.send(message, answer.finish)
-        done = partial(self._buffered, transaction, answer)
+        done = partial(self._finish_transactional_send, transaction, answer)
         return self.client.send(message, done, transaction=transaction)
 
     async def _create_and_send(
@@ -94,7 +94,9 @@ class Session:
         if (blocking := self._send(frame, answer)) is not None:
             await blocking
 
-    def _buffered(self, transaction: str, answer: Answer, error: DestinationError | None) -> None:
+    def _finish_transactional_send(
+        self, transaction: str, answer: Answer, error: DestinationError | None
+    ) -> None:
         if error is not None:
             self._mark_failed(transaction)
         answer.finish(error)
@@ -125,24 +127,28 @@ class Session:
         is_1_0 = self.connection.version is Version.V1_0
         if not (is_1_0 and "destination" in frame.headers):
             frame.require("id")
-        durable = durable_name(frame)
-        named = [one for one in self._consumers.values() if durable and one.durable_name == durable]
-        # Without a client id nothing is durable, but in 1.0 the name may be that of another client.
-        if durable and not self.client.client_id and (named or not is_1_0):
-            for consumer in named:
-                self._consumers.pop(consumer.number).close()
-        elif durable:
-            # In 1.0, ActiveMQ expects a subscription to have the name of its client.
-            await self.client.remove_durable(durable, durable if is_1_0 else "")
+        if name := durable_name(frame):
+            await self._unsubscribe_durable(name, is_1_0=is_1_0)
         else:
-            self._consumers.pop(self._unsubscribed(frame).number).close()
+            consumer = self._consumer_to_unsubscribe(frame)
+            self._consumers.pop(consumer.number).close()
         answer.finish()
 
-    def _unsubscribed(self, frame: Frame) -> Consumer:
+    async def _unsubscribe_durable(self, name: str, *, is_1_0: bool) -> None:
+        """In STOMP 1.0, ActiveMQ takes a subscription's name for its client id as well."""
+        own = [consumer for consumer in self._consumers.values() if consumer.durable_name == name]
+        may_be_of_other_client = is_1_0 and not own
+        if self.client.client_id or may_be_of_other_client:
+            await self.client.remove_durable(name, name if is_1_0 else "")
+        else:  # Without a client id, `_subscribe` has made ordinary subscriptions.
+            for consumer in own:
+                self._consumers.pop(consumer.number).close()
+
+    def _consumer_to_unsubscribe(self, frame: Frame) -> Consumer:
         """Returns the newest consumer that an UNSUBSCRIBE names by its id or destination."""
         consumers = reversed(self._consumers.values())
-        if (wanted := frame.headers.get("id")) is not None:
-            found = (one for one in consumers if one.subscription_id == wanted)
+        if (subscription_id := frame.headers.get("id")) is not None:
+            found = (one for one in consumers if one.subscription_id == subscription_id)
         else:
             destination = self._names.parse(frame.headers["destination"])
             found = (one for one in consumers if one.options.destination == destination)
@@ -188,12 +194,12 @@ class Session:
                 return consumer, int(found[2])
             raise self._unexpected(frame)
         message_id = frame.require("message-id")
-        wanted = frame.headers.get("subscription")
+        subscription_id = frame.headers.get("subscription")
         if version is Version.V1_1:
             frame.require("subscription")
         for consumer in self._consumers.values():
             self.searched += 1
-            if wanted in (None, consumer.subscription_id):
+            if subscription_id in (None, consumer.subscription_id):
                 self.searched += consumer.subscription.unacknowledged
                 tag = consumer.subscription.tag_of(message_id)
                 if tag is not None:

@@ -1,4 +1,8 @@
-"""Attaches links to ActiveMQ's destinations, to the anonymous terminus and to coordinators."""
+"""Attaches links to ActiveMQ's destinations, to the anonymous terminus and to coordinators.
+
+`link.reply` is the attach that the node will send. Its source and target begin as copies of the
+client's, so a `reply` is first read as the request, and then changed to state what takes effect.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ class DestinationResolver(termini.Resolver):
 
     @property
     def _client(self) -> JmsClient:
+        """Joins the destination model on first use, which many connections never need."""
         if self._connected is None:
             self._connected = JmsClient(self._peer, self._destinations)
         return self._connected
@@ -68,6 +73,7 @@ class DestinationResolver(termini.Resolver):
             return CoordinatorTarget(link, self._client, reply)
         if reply.dynamic:
             return DestinationTarget(link, self._client, await self._create_temporary(reply))
+        # This is the anonymous terminus: each message names its own destination or exchange.
         if not reply.address:
             exchanges = ExchangeTarget(link, relayed_address)
             await retrying(exchanges.start)

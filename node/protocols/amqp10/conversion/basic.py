@@ -35,6 +35,7 @@ from quorumq.v1.records_pb2 import Record
 ENCODED_TYPE = "amqp-1.0"  # The body of a message of this type consists of AMQP 1.0 sections.
 BASIC_TYPE = Symbol("x-basic-type")
 
+_PERSISTENT = b"\x02"  # a delivery mode
 _LONG_MAX = (1 << 63) - 1
 _TEXT_BYTES_MAX = 4_096  # RabbitMQ takes a longer string of a table for a binary.
 _UNCONVERTED = ("x-exchange", "x-routing-key", "x-death", "x-opt-deaths")
@@ -94,8 +95,8 @@ def _properties(data: bytes, is_encoded: bool) -> tuple[bytes, bytes, tuple[byte
     properties = message.properties
     fields = _header_fields(message)
     texts = {
-        BasicProperty.MESSAGE_ID: _short_id(properties.message_id, "x-message-id", fields),
-        BasicProperty.CORRELATION_ID: _short_id(
+        BasicProperty.MESSAGE_ID: _id_or_header(properties.message_id, "x-message-id", fields),
+        BasicProperty.CORRELATION_ID: _id_or_header(
             properties.correlation_id, "x-correlation-id", fields
         ),
         BasicProperty.CONTENT_TYPE: properties.content_type,
@@ -108,12 +109,12 @@ def _properties(data: bytes, is_encoded: bool) -> tuple[bytes, bytes, tuple[byte
     }
     values = {flag: text.encode() for flag, text in texts.items() if _is_short(text)}
     if header.durable:
-        values[BasicProperty.DELIVERY_MODE] = b"\x02"
+        values[BasicProperty.DELIVERY_MODE] = _PERSISTENT
     if header.priority is not None:
         values[BasicProperty.PRIORITY] = bytes([header.priority])
     if properties.creation_time is not None:
         values[BasicProperty.TIMESTAMP] = _seconds(properties.creation_time)
-    if table := within_frame(_named(dict(sorted(fields.items())))):
+    if table := within_frame(_table_entries(dict(sorted(fields.items())))):
         values[BasicProperty.HEADERS] = table
     return join_properties(values), footer, stored.reply_addresses(message)
 
@@ -122,15 +123,15 @@ _properties_cached = lru_cache(maxsize=256)(_properties)
 
 
 def _header_fields(message: Message) -> dict[str, bytes]:
-    fields = {name: _field(value) for name, value in message.application_properties.items()}
+    fields = {name: _encode_field(value) for name, value in message.application_properties.items()}
     for name, value in message.annotations.items():
         is_header = isinstance(name, str) and name.startswith("x-")
         if is_header and name not in _UNCONVERTED and not name.startswith("x-basic-"):
-            fields["CC" if name == "x-cc" else name] = _field(value)
+            fields["CC" if name == "x-cc" else name] = _encode_field(value)
     return fields
 
 
-def _short_id(value: Any, header: str, fields: dict[str, bytes]) -> Any:
+def _id_or_header(value: Any, header: str, fields: dict[str, bytes]) -> Any:
     """Returns an id as a short string, or else adds it to the fields under the name `header`."""
     if isinstance(value, UUID):
         return value.urn
@@ -139,7 +140,7 @@ def _short_id(value: Any, header: str, fields: dict[str, bytes]) -> Any:
     if isinstance(value, bytes):
         fields[header] = _sized(b"x", value)
     elif isinstance(value, str) and not _is_short(value):
-        fields[header] = _field(value)
+        fields[header] = _encode_field(value)
     return value
 
 
@@ -147,13 +148,13 @@ def _is_short(text: Any) -> bool:
     return type(text) in (str, Symbol) and len(text.encode()) <= SHORT_STRING_BYTES_MAX
 
 
-def _named(fields: dict[Any, bytes]) -> list[bytes]:
+def _table_entries(fields: dict[Any, bytes]) -> list[bytes]:
     """Prefixes each encoded value with its name. Omits the fields that a table cannot hold."""
     kept = [(name.encode(), field) for name, field in fields.items() if field and _is_short(name)]
     return [b"%c%b%b" % (len(name), name, field) for name, field in kept]
 
 
-def _field(value: Any, depth: int = 1) -> bytes:
+def _encode_field(value: Any, depth: int = 1) -> bytes:
     """Returns the type and the value of a table's field, or nothing if tables cannot hold it."""
     kind = type(value)
     if kind in _NUMBERS:
@@ -164,15 +165,15 @@ def _field(value: Any, depth: int = 1) -> bytes:
     if kind is bytes:
         return _sized(b"S", value)
     if kind is UUID:
-        return _field(value.urn)
+        return _encode_field(value.urn)
     if kind is Timestamp:
         return b"T" + _seconds(value)
     if kind in (list, Array) and depth < tables.NESTING_MAX:
         items = value if kind is list else value.items
-        return _sized(b"A", b"".join([_field(item, depth + 1) for item in items]))
+        return _sized(b"A", b"".join([_encode_field(item, depth + 1) for item in items]))
     if kind is dict and depth < tables.NESTING_MAX:
-        fields = {key: _field(item, depth + 1) for key, item in value.items()}
-        return _sized(b"F", b"".join(_named(fields)))
+        fields = {key: _encode_field(item, depth + 1) for key, item in value.items()}
+        return _sized(b"F", b"".join(_table_entries(fields)))
     return b"V" if value is None else b""
 
 
@@ -216,7 +217,7 @@ def is_encoded_body(body: bytes) -> bool:
 
 
 def _header_of(values: PropertyValues) -> Header:
-    header = Header(durable=values.get(BasicProperty.DELIVERY_MODE) == b"\x02")
+    header = Header(durable=values.get(BasicProperty.DELIVERY_MODE) == _PERSISTENT)
     if priority := values.get(BasicProperty.PRIORITY):
         header.priority = priority[0]
     expiration = values.get(BasicProperty.EXPIRATION, b"").lstrip(b"+")
@@ -263,7 +264,7 @@ def _map_of(table: bytes) -> dict[str, Any]:
 
 
 def _value_of(raw: bytes) -> Any:
-    """Reverses `_field`. Unlike `decode_table`, it keeps the width of a number."""
+    """Reverses `_encode_field`. Unlike `decode_table`, it keeps the width of a number."""
     field = raw[:1]
     if field in _NUMBER_FIELDS:
         kind, layout = _NUMBER_FIELDS[field]
@@ -280,5 +281,6 @@ def _value_of(raw: bytes) -> Any:
             return _map_of(content)
         case b"A":
             return list(map(_value_of, tables.raw_items(content)))
+    # The remaining types are decoded as a table with one unnamed field. A decimal becomes text.
     value = tables.decode_table(b"\x00" + raw)[""]
     return format(value, "f") if field == b"D" else value

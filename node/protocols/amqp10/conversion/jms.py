@@ -2,6 +2,9 @@
 
 A message for one of ActiveMQ's destinations is stored like OpenWire's. Its `extra` has the protocol
 data that `stored` describes, and then the *origin*, which identifies the sender for no-local.
+
+The *destination model* is the package `activemq.destinations`. Additions to `WORK.values` estimate
+the CPU time of a conversion, so that the caller yields in time.
 """
 
 from __future__ import annotations
@@ -92,6 +95,7 @@ def to_jms(
         timestamp_ms=max(0, properties.creation_time or 0),
         expires_at_ms=max(0, expires_at_ms),
         group_id=properties.group_id,
+        # AMQP's unsigned 32 bits are reinterpreted as Java's signed int.
         group_sequence=int.from_bytes((properties.group_sequence or 0).to_bytes(4), signed=True),
         user_id=properties.user_id.decode(errors="replace") if properties.user_id else None,
         extra=data + origin,
@@ -110,7 +114,7 @@ def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyVa
     properties = message.application_properties
     WORK.values += 4 * len(properties)
     values = {
-        name: _java(value)
+        name: _to_java(value)
         for name, value in properties.items()
         if not isinstance(value, _COMPOUNDS)
     }
@@ -122,13 +126,13 @@ def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyVa
     filter_value = message.annotations.get(FILTER_VALUE_HEADER)
     if isinstance(filter_value, str):
         values[FILTER_VALUE_HEADER] = filter_value
-    if timing := _timing(message, now_ms):
+    if timing := _scheduler_properties(message, now_ms):
         values.update(timing)
         values.pop(JOB_ID, None)
     return values
 
 
-def _timing(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
+def _scheduler_properties(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
     """Returns the scheduler's properties. Like ActiveMQ, it leaves out numbers below 1."""
     timing: dict[str, java.PropertyValue] = {}
     due_ms = milliseconds(message, DELIVERY_TIME)
@@ -141,7 +145,7 @@ def _timing(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
         if not isinstance(value, str if name == CRON else int):
             raise Amqp10Error(Condition.INVALID_FIELD, f"{annotation} has the wrong type")
         if not isinstance(value, int) or value > 0:
-            timing[name] = _java(value)
+            timing[name] = _to_java(value)
     return timing
 
 
@@ -150,7 +154,7 @@ def _stored_body(payload: bytes, message: Message) -> tuple[bytes, bytes | None,
     data, value, _ = stored.split(payload, message)
     form = data[1:3]
     if form != stored.ENCODED_FORM:
-        return data, value, _content_type(message, value, is_string=form in stored.TEXT_FORMS)
+        return data, value, _body_type_of(message, value, is_string=form in stored.TEXT_FORMS)
     if len(value) <= CONVERTED_BYTES_MAX:
         with suppress(DecodeError, ValueError):
             return stored.data_with_body(payload, message), *_converted_body(message)
@@ -161,15 +165,15 @@ def _converted_body(message: Message) -> tuple[bytes | None, BodyType]:
     """Raises DecodeError or ValueError for a body that JMS does not have."""
     if message.body_kind is Section.DATA:
         content = stored.joined_data(message)
-        return content, _content_type(message, content, is_string=False)
+        return content, _body_type_of(message, content, is_string=False)
     if (value := message.value()) is None:
         return None, _stated_type(message) or BodyType.NONE
     if len(message.body) > 1 or not isinstance(value, (list, dict)):
         raise ValueError("the body is neither a map nor a stream")
-    return write_body(_java(value)), BodyType.MAP if isinstance(value, dict) else BodyType.STREAM
+    return write_body(_to_java(value)), BodyType.MAP if isinstance(value, dict) else BodyType.STREAM
 
 
-def _content_type(message: Message, content: bytes, is_string: bool) -> BodyType:
+def _body_type_of(message: Message, content: bytes, is_string: bool) -> BodyType:
     content_type = message.properties.content_type or ""
     if content_type == _JAVA_OBJECT:
         return BodyType.OBJECT
@@ -182,13 +186,13 @@ def _stated_type(message: Message) -> BodyType | None:
     return _BODY_TYPES[code] if isinstance(code, int) and 0 <= code < len(_BODY_TYPES) else None
 
 
-def _java(value: Any) -> Any:
+def _to_java(value: Any) -> Any:
     """Converts an AMQP value to the nearest Java type. Raises ValueError for a described value."""
     kind = type(value)
     if kind is dict:
-        return {key: _java(one) for key, one in value.items()}
+        return {key: _to_java(one) for key, one in value.items()}
     if kind in (list, codec.Array):
-        return list(map(_java, value if kind is list else value.items))
+        return list(map(_to_java, value if kind is list else value.items))
     if kind is codec.Described:
         raise ValueError("JMS has no described values")
     if (kind is codec.ULong and value >= 1 << 63) or (kind is codec.Char and value > "\uffff"):
@@ -214,7 +218,9 @@ def from_jms(jms: model.Message) -> tuple[Message, bytes]:
     """Returns a message of OpenWire or STOMP, and its encoded body."""
     body, body_type = _encoded_body(jms)
     WORK.values += 4 * len(jms.properties)
-    fields = {k: _amqp(one) for k, one in jms.properties.items() if type(one) is not model.Nested}
+    fields = {
+        k: _to_amqp(one) for k, one in jms.properties.items() if type(one) is not model.Nested
+    }
     properties = Properties(
         message_id=_typed_id(jms.message_id or None),
         subject=jms.type,
@@ -249,6 +255,7 @@ def _kind_code(kind: Kind) -> int:
 
 
 def _encoded_body(jms: model.Message) -> tuple[bytes, BodyType]:
+    """Returns the body section and its JMS type. A body that cannot be converted becomes BYTES."""
     kind = jms.body_type
     body = jms.body or b""
     if jms.body is None and kind in (BodyType.NONE, BodyType.TEXT):
@@ -269,7 +276,7 @@ def _encoded_body(jms: model.Message) -> tuple[bytes, BodyType]:
 def _encoded_collection(body: bytes, *, is_map: bool) -> bytes:
     WORK.values += min(len(body), 3 * codec.VALUES_MAX)
     empty: object = {} if is_map else []
-    value = _amqp(read_body(body, is_map=is_map)) if body else empty
+    value = _to_amqp(read_body(body, is_map=is_map)) if body else empty
     return section(Section.VALUE if is_map else Section.SEQUENCE, value)
 
 
@@ -282,12 +289,12 @@ def _inflated(body: bytes) -> bytes:
     return inflated
 
 
-def _amqp(value: Any) -> Any:
+def _to_amqp(value: Any) -> Any:
     kind = type(value)
     if kind is dict:
-        return {key: _amqp(one) for key, one in value.items()}
+        return {key: _to_amqp(one) for key, one in value.items()}
     if kind is list:
-        return list(map(_amqp, value))
+        return list(map(_to_amqp, value))
     return _AMQP_TYPES[kind](value) if kind in _AMQP_TYPES else value
 
 

@@ -1,4 +1,9 @@
-"""Attaches links to RabbitMQ's addresses, and creates the queues of dynamic links."""
+"""Attaches links to RabbitMQ's addresses, and creates the queues of dynamic links.
+
+A *dynamic* link has no address, and asks the node to create a queue for it. An `Address` without an
+exchange stands for the queue that its `key` names. `link.reply` begins with copies of the client's
+source and target, and is changed to state what takes effect.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ class RabbitResolver(Resolver):
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._api = peer.parts.api
-        self._responses: dict[PairKey, ResponseSource] = {}
+        self._management_responses: dict[PairKey, ResponseSource] = {}
 
     async def open(self, reply: p.Open) -> None:
         offered = reply.offered_capabilities
@@ -69,10 +74,10 @@ class RabbitResolver(Resolver):
             is_jms = {"temporary-queue", "temporary-topic"} & set(wanted.capabilities)
             return None if is_jms else await self._dynamic_target(link, wanted)
         if wanted.address == MANAGEMENT:
-            return RequestTarget(link, self._responses)
+            return RequestTarget(link, self._management_responses)
         if not (wanted.address and is_rabbitmq_address(wanted.address)):
             return None
-        target = AddressedTarget(link, await self._prepare(wanted.address))
+        target = AddressedTarget(link, await self._parse_and_declare(wanted.address))
         await retrying(target.start)
         return target
 
@@ -84,18 +89,18 @@ class RabbitResolver(Resolver):
             is_jms = "temporary-topic" in wanted.capabilities
             return None if is_jms else await self._dynamic_source(link, wanted)
         if wanted.address == MANAGEMENT:
-            return ResponseSource(link, self._responses)
+            return ResponseSource(link, self._management_responses)
         if not (wanted.address and is_rabbitmq_address(wanted.address)):
             if wanted.address and has_stream_filter(link.attach.source):
                 name = wanted.address.removeprefix("queue://")  # RabbitMQ accepts a bare name.
                 return await self._consume(link, await self._find(name))
             return None
-        address = await self._prepare(wanted.address)
+        address = await self._parse_and_declare(wanted.address)
         if address.exchange:
-            return await self._subscribe(link, address)
+            return await self._consume_exchange(link, address)
         return await self._consume(link, await self._find(address.key))
 
-    async def _prepare(self, text: str) -> Address:
+    async def _parse_and_declare(self, text: str) -> Address:
         address = parse_address(text)
         if address.creates_queue:
             await retrying(partial(self._create_if_missing, address.key))
@@ -111,18 +116,18 @@ class RabbitResolver(Resolver):
         return await retrying(partial(find_queue, self._api, self._peer, name))
 
     async def _consume(
-        self, link: SourceLink, queue: QueueHandle, kind: type[QueueSource] = QueueSource
+        self, link: SourceLink, queue: QueueHandle, source_class: type[QueueSource] = QueueSource
     ) -> QueueSource:
         assert link.reply.source is not None
         if queue.is_stream:
-            kind = StreamSource
+            source_class = StreamSource
         elif link.reply.source.distribution_mode == "copy":
             text = "to browse a queue, use the address queue://NAME"
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if not link.is_presettled:
             link.reply.snd_settle_mode = p.SENDS_UNSETTLED
         priority = consumer_priority(link.attach)
-        source = kind(link, queue, priority=priority, selector=apply_selector(link))
+        source = source_class(link, queue, priority=priority, selector=apply_selector(link))
         await source.start()
         return source
 
@@ -141,6 +146,10 @@ class RabbitResolver(Resolver):
             async with self._new_queue() as name:
                 describe_dynamic(reply, queue_address(name))
                 return await self._consume(link, await self._find(name), _OwningSource)
+        return await self._direct_reply_source(link, reply)
+
+    async def _direct_reply_source(self, link: SourceLink, reply: p.Source) -> QueueSource:
+        """Serves direct reply-to, which RabbitMQ calls a volatile queue."""
         if not link.is_presettled:
             raise Amqp10Error(Condition.NOT_IMPLEMENTED, "direct replies must be sent settled")
         mailbox = self._api.queues.open_replies(self._peer.queue_owner())
@@ -149,7 +158,7 @@ class RabbitResolver(Resolver):
         await source.start()
         return source
 
-    async def _subscribe(self, link: SourceLink, address: Address) -> QueueSource:
+    async def _consume_exchange(self, link: SourceLink, address: Address) -> QueueSource:
         if not address.is_legacy:
             raise invalid("an exchange cannot be a source: bind a queue to it")
         async with self._new_queue() as name:
@@ -183,7 +192,7 @@ class AddressedTarget(ExchangeTarget):
         await super().start()
         exchange, key, _, _ = self._address
         try:
-            route = await self.publisher.resolve(exchange, (key,), tuple)
+            route = await self.publisher.resolve(exchange, (key,), tuple)  # no headers
             if not (exchange or route.is_routed):
                 raise not_found("queue", key, self._link.peer.context.namespace)
         except BaseException as failure:
@@ -246,6 +255,7 @@ def _is_missing_exchange(failure: BaseException) -> bool:
 
 
 def describe_dynamic(reply: p.Source | p.Target, address: str, mode: str = "move") -> None:
+    """Tells the client the address that was created for its dynamic link."""
     reply.address = address
     reply.durable = 0
     reply.expiry_policy = "link-detach"
