@@ -119,6 +119,7 @@ class Broker:
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
         self.router.instances.led_watchers.append(self.maintenance.upgrade_instance)
         self.router.instances.led_watchers.append(self._corrector.check)
+        # These two register their own callbacks, so no reference is needed.
         SharedReconcilers(cluster, catalog, self.replicas, self.router.instances, self._tasks)
         Moves(cluster, catalog, self.replicas, self.reconciler, self._tasks)
         self.tiering = self._new_tiering(fingerprint)

@@ -143,12 +143,14 @@ def _respelled(comparison: _NegatedComparison) -> str:
             f" to negate the comparison, write !({comparison.text})",
         )
     sign = "==" if comparison.sign == "in" else comparison.sign
+    # Evaluate the comparison for both values of the operand.
     if_true, if_false = (
         any(_compared(sign, not value, constant) for constant in comparison.constants)
         for value in (True, False)
     )
     if if_true != if_false:
         return operand if if_true else f"!{operand}"
+    # The result is constant, but must stay undecided if the operand is not a boolean.
     return f"({operand} {'||' if if_true else '&&'} !{operand})"
 
 
@@ -248,7 +250,7 @@ def _any(tests: Sequence[Test]) -> Test:
     return _not(_all([_not(test) for test in tests])) if len(tests) > 1 else tests[0]
 
 
-def _of(getter: Getter, predicate: Callable[[Value], bool | None]) -> Test:
+def _field_test(getter: Getter, predicate: Callable[[Value], bool | None]) -> Test:
     """Returns a test of one field, which is neither true nor false if the field is absent."""
 
     def test(record: _Fields) -> bool | None:
@@ -267,6 +269,22 @@ class _Token(NamedTuple):
     position: int
 
 
+def _tokenize(expression: str) -> list[_Token]:
+    """Returns the tokens, of which the last has the kind "end". Raises FilterError."""
+    tokens: list[_Token] = []
+    end = 0
+    while not tokens or tokens[-1].kind != "end":
+        found = _TOKEN.match(expression, end)
+        if found is None:
+            start = end + len(expression[end:]) - len(expression[end:].lstrip(whitespace))
+            what = "a text that does not end" if expression[start] in "\"'" else "no part of it"
+            raise FilterError(start + 1, f"{expression[start]!r} is {what}")
+        kind = found.lastgroup or ""
+        end = found.end()
+        tokens.append(_Token(kind, found[kind], found.start(kind) + 1))
+    return tokens
+
+
 class _Parser:
     """Parses by recursive descent, with one method per level. Each raises FilterError."""
 
@@ -274,19 +292,9 @@ class _Parser:
         self.negated_comparisons: list[_NegatedComparison] = []
         self.searches: list[tuple[Getter, bytes]] = []
         self._expression = expression
-        self._tokens: list[_Token] = []
+        self._tokens = _tokenize(expression)
         self._at = 0
         self._depth = 0
-        end = 0
-        while not self._tokens or self._tokens[-1].kind != "end":
-            found = _TOKEN.match(expression, end)
-            if found is None:
-                start = end + len(expression[end:]) - len(expression[end:].lstrip(whitespace))
-                what = "a text that does not end" if expression[start] in "\"'" else "no part of it"
-                raise FilterError(start + 1, f"{expression[start]!r} is {what}")
-            kind = found.lastgroup or ""
-            end = found.end()
-            self._tokens.append(_Token(kind, found[kind], found.start(kind) + 1))
 
     def parse(self) -> Test:
         test = self._alternatives()
@@ -301,12 +309,12 @@ class _Parser:
         return _any(tests)
 
     def _conjunction(self) -> Test:
-        tests = [self._single()]
+        tests = [self._unary()]
         while self._accept("&&"):
-            tests.append(self._single())
+            tests.append(self._unary())
         return _all(tests)
 
-    def _single(self) -> Test:
+    def _unary(self) -> Test:
         begin = self._next
         if begin.text not in ("!", "("):
             return self._test()
@@ -315,7 +323,7 @@ class _Parser:
         if self._depth > _NESTING_MAX:
             raise FilterError(begin.position, f"more than {_NESTING_MAX} brackets and ! in another")
         if begin.text == "!":
-            test = _not(self._single())
+            test = _not(self._unary())
         else:
             test = self._alternatives()
             self._expect(")")
@@ -336,13 +344,13 @@ class _Parser:
         if self._accept("in"):
             values = self._values()
             self._note_negation(first, sign, values)
-            return _of(getter, lambda value: any(_is_equal(value, one) for one in values))
+            return _field_test(getter, lambda value: any(_is_equal(value, one) for one in values))
         if sign.text in ("==", "!=", *ORDERS):
             self._at += 1
             constant = self._constant()
             self._note_negation(first, sign, [constant])
-            return _of(getter, lambda value: _compared(sign.text, value, constant))
-        return _of(getter, lambda value: value if isinstance(value, bool) else None)
+            return _field_test(getter, lambda value: _compared(sign.text, value, constant))
+        return _field_test(getter, lambda value: value if isinstance(value, bool) else None)
 
     def _note_negation(self, first: int, sign: _Token, constants: list[Value]) -> None:
         """Records the comparison that began at token `first` if `!` precedes it."""
@@ -372,7 +380,9 @@ class _Parser:
         self._expect("(")
         text = self._text("a text")
         self._expect(")")
-        test = _of(getter, lambda value: method(value, text) if isinstance(value, bytes) else None)
+        test = _field_test(
+            getter, lambda value: method(value, text) if isinstance(value, bytes) else None
+        )
         if method is not _METHODS["contains"]:
             return test
         search = (getter, text)

@@ -243,7 +243,7 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
     `delivery_count` includes the delivery for which the record is being selected.
     """
     data = record.protocol_data
-    listed = record.headers[::-1]
+    listed = record.headers[::-1]  # Reversed, so that the first header of each name wins.
     details = _details_in(data)
     headers = {header.name: header for header in listed}
 
@@ -312,6 +312,7 @@ def _expiration(record: pb.Record) -> int:
     return record.expires_at_ms
 
 
+# Each function takes the record, its details (None from other protocols) and the delivery count.
 _JMS_HEADERS: dict[str, Callable[[pb.Record, _Details | None, int], object]] = {
     "JMSPriority": lambda record, details, _: JavaInt(_priority(record, details)),
     "JMSTimestamp": lambda record, _, __: record.timestamp_ms,
@@ -335,6 +336,7 @@ def _details_in(data: bytes) -> _Details | None:
 
 def _parsed_details(data: bytes) -> _Details | None:
     try:
+        # A field takes at least two bytes, so shorter data need not be counted.
         if len(data) > 2 * _DETAILS_FIELDS_MAX and _has_too_many_fields(data):
             return None
         stored = JmsRecordDetails.FromString(data[1:])
@@ -345,14 +347,17 @@ def _parsed_details(data: bytes) -> _Details | None:
     for header in stored.hidden_properties:
         hidden.setdefault(header.name, _value_of(header))
     return _Details(
-        min(stored.priority, ingest.PRIORITY_MAX),
-        not stored.is_non_persistent,
-        stored.group_sequence,
-        stored.destination,
-        stored.adapter_data,
-        hidden,
-        {entry[1:]: entry[:1] for entry in stored.narrow_types},
-        {jms: n if bits >> bit & 1 else jms for bit, (jms, n) in enumerate(_WELL_KNOWN.items())},
+        priority=min(stored.priority, ingest.PRIORITY_MAX),
+        is_persistent=not stored.is_non_persistent,
+        group_sequence=stored.group_sequence,
+        destination=stored.destination,
+        adapter_data=stored.adapter_data,
+        hidden_properties=hidden,
+        letters={entry[1:]: entry[:1] for entry in stored.narrow_types},  # a letter, then the name
+        header_names={
+            jms_name: name if (bits >> bit) & 1 else jms_name
+            for bit, (jms_name, name) in enumerate(_WELL_KNOWN.items())
+        },
     )
 
 

@@ -239,6 +239,7 @@ def _details(code: StatusCode, error: pb.Error) -> bytes:
 def _status_text(message: str) -> str:
     """Truncates the message so that it fits into a status after percent-encoding."""
     data = message.encode()
+    # Printable ASCII other than "%" stays as it is. Any other byte takes three: %XX.
     plain = sum(0x20 <= byte < 0x7F and byte != 0x25 for byte in data)
     if plain + 3 * (len(data) - plain) <= STATUS_TEXT_BYTES_MAX:
         return message

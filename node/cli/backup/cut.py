@@ -2,6 +2,7 @@
 
 A *capture* is a snapshot of one partition, which its leader keeps while it is copied. A *letter* is
 a dead letter, or a redriven one, that moves between partitions. A *hold* delays letters or commits.
+A *place* is the id of a partition.
 
 Partitions are captured at different times. A dead letter would be lost if it reached its new
 partition after that one's capture, and left its old partition before that one's. Redrives and retry
@@ -159,29 +160,29 @@ class ConsistentCut:
         """Runs rounds until no capture is outdated, and returns the catalog of the last round."""
         for number in range(_ROUNDS_MAX):
             is_hold_new = await self._hold_commits_if_needed()
-            seen = await self._survey(number)
-            has_ended = any(now.last_transaction for now in seen.partitions.values())
-            if not self._needs_commit_hold and (has_ended or self._has_transactional_data()):
+            survey = await self._survey(number)
+            has_transactions = any(now.last_transaction for now in survey.partitions.values())
+            if not self._needs_commit_hold and (has_transactions or self._has_transactional_data()):
                 self._needs_commit_hold = True  # The captures may hold a transaction's dead letter.
                 continue
             is_small_outdated = self.small.misses_letters
-            outdated = self._collect_outdated(seen)
+            outdated = self._collect_outdated(survey)
             if outdated or is_small_outdated or (is_hold_new and self.small.misses_transactions):
-                await self._hold_letters(seen)
-                await self._capture(outdated, seen.catalog.machine_version)
+                await self._hold_letters(survey)
+                await self._capture(outdated, survey.catalog.machine_version)
                 await self.small.copy_changed("copying changes")
             elif await self.small.copy_new():
-                is_whole = await self._end_holds(seen.catalog)
-                outdated = {place: t for place, t in seen.places.items() if place in self._lost}
-                if is_whole and not outdated:
-                    await self._copy_new_partitions(seen.catalog)
+                has_hold_lasted = await self._end_holds(survey.catalog)
+                outdated = {place: t for place, t in survey.places.items() if place in self._lost}
+                if has_hold_lasted and not outdated:
+                    await self._copy_new_partitions(survey.catalog)
                     # A new partition may show the first transaction, which needs another round.
                     if self._needs_commit_hold or not self._has_transactional_data():
-                        return seen.catalog
+                        return survey.catalog
         names = [topic.name for topic in outdated.values()]
         if is_small_outdated:
             names.append("small shared topics")
-        raise _kept_changing(names, is_upgrading=bool(seen.suspects))
+        raise _kept_changing(names, is_upgrading=bool(survey.suspects))
 
     async def _hold_commits_if_needed(self) -> bool:
         """Returns whether this call has begun a commit hold."""
@@ -198,25 +199,27 @@ class ConsistentCut:
         self._schedules.note(catalog.rows)
         if suspects := await self._unnumbered.possible_receivers(catalog.rows):
             self.small.outdate_all()
-        seen = _Round(number, catalog, places_of(catalog.rows.topics), suspects, partitions={})
+        survey = _Round(number, catalog, places_of(catalog.rows.topics), suspects, partitions={})
 
         async def inspect(place: PartitionId) -> None:
             with suppress(TopicNotFound):
-                seen.partitions[place] = await self._calls.inspect(place)
+                survey.partitions[place] = await self._calls.inspect(place)
 
-        await for_each(seen.places, inspect, CALLS_AT_ONCE)
+        await for_each(survey.places, inspect, CALLS_AT_ONCE)
         await self.small.inspect()
-        return seen
+        return survey
 
-    def _collect_outdated(self, seen: _Round) -> dict[PartitionId, Topic]:
+    def _collect_outdated(self, survey: _Round) -> dict[PartitionId, Topic]:
         """Returns the partitions to capture again. If letters have moved, it also stops trusting
         the captures of this commit hold, which a single-command commit and its letters pass."""
-        outdated = {place: t for place, t in seen.places.items() if self._is_outdated(place, seen)}
-        states = (now for place, now in seen.partitions.items() if place in outdated)
+        outdated = {
+            place: t for place, t in survey.places.items() if self._is_outdated(place, survey)
+        }
+        states = (now for place, now in survey.partitions.items() if place in outdated)
         if self.small.misses_letters or any(now.letters_digest for now in states):
             self._since_commit_hold.clear()
-        for place, topic in seen.places.items():
-            if self._needs_commit_hold and self._misses_transactions(place, seen):
+        for place, topic in survey.places.items():
+            if self._needs_commit_hold and self._misses_transactions(place, survey):
                 outdated[place] = topic
         return outdated
 
@@ -228,10 +231,10 @@ class ConsistentCut:
             new = {place: t for place, t in places.items() if place not in self._epochs}
             await self._capture(new, catalog.machine_version)
             self._lost -= new.keys()  # They have been deleted.
-        is_whole = not self._needs_commit_hold or await self._commits.end()
+        has_hold_lasted = not self._needs_commit_hold or await self._commits.end()
         await self._change_holds(pb.LETTER_HOLD_RELEASE)
         await self._copy_open(list(self._open))
-        return is_whole
+        return has_hold_lasted
 
     def _summary(self, place: PartitionId) -> pb.CapturePartitionResponse:
         """Describes the partition's latest capture, and is empty if there is none."""
@@ -244,25 +247,25 @@ class ConsistentCut:
             return True
         return any(self._summary(place).last_transaction for place in (*self.copied, *self._open))
 
-    def _misses_transactions(self, place: PartitionId, seen: _Round) -> bool:
+    def _misses_transactions(self, place: PartitionId, survey: _Round) -> bool:
         """Returns whether a transaction has ended since a capture from before the commit hold.
         During a hold, only aborts and commits of a single command end transactions."""
-        now = seen.partitions.get(place)
+        now = survey.partitions.get(place)
         if now is None or place in self._since_commit_hold:
             return False
         return now.last_transaction != self._summary(place).last_transaction
 
-    def _is_outdated(self, place: PartitionId, seen: _Round) -> bool:
+    def _is_outdated(self, place: PartitionId, survey: _Round) -> bool:
         """Returns whether a partition needs another capture, apart from its transactions."""
-        topic = seen.places[place]
-        if place in seen.suspects or place in self._lost:
+        topic = survey.places[place]
+        if place in survey.suspects or place in self._lost:
             return True
         if self._epochs.get(place, topic.partition_epoch) < topic.partition_epoch:
             return True
-        if (now := seen.partitions.get(place)) is None:
+        if (now := survey.partitions.get(place)) is None:
             # The topic has just been deleted, which another round will report. If topics are being
             # deleted all the time, the backup keeps its copy of this one instead.
-            return place in self._epochs and seen.number < _ROUNDS_MAX // 2
+            return place in self._epochs and survey.number < _ROUNDS_MAX // 2
         is_old = topic.number <= self._last_old_topic and not place.partition
         if is_old and place not in self._epochs:
             return True  # It was a small topic, and could send old records before a later capture.
@@ -315,8 +318,8 @@ class ConsistentCut:
                 self._lost.remove(place)
                 self._since_commit_hold.add(place)
 
-        is_current = machine_version >= features.MANY_CAPTURES
-        open_max = OPEN_CAPTURES_MAX if is_current else _OPEN_CAPTURES_MAX_BEFORE
+        keeps_many_captures = machine_version >= features.MANY_CAPTURES
+        open_max = OPEN_CAPTURES_MAX if keeps_many_captures else _OPEN_CAPTURES_MAX_BEFORE
         waiting = list(places)
         while waiting:
             part = waiting[-open_max:]
@@ -341,11 +344,13 @@ class ConsistentCut:
             self._progress.begin("copying changes", len(places))
             await for_each(places, copy, COPIES_AT_ONCE)
 
-    async def _hold_letters(self, seen: _Round) -> None:
+    async def _hold_letters(self, survey: _Round) -> None:
         """Delays dead letters in further partitions. It repeats the earlier holds, which a new
         leader or another backup may have ended."""
-        holds_all = seen.number >= _HOLD_ALL_FROM_ROUND
-        held = [place for place, now in seen.partitions.items() if holds_all or now.letters_digest]
+        holds_all = survey.number >= _HOLD_ALL_FROM_ROUND
+        held = [
+            place for place, now in survey.partitions.items() if holds_all or now.letters_digest
+        ]
         self._held.update(dict.fromkeys([*held, *self.small.places]))
         await self._change_holds(pb.LETTER_HOLD_RENEW)
 

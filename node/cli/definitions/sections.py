@@ -1,6 +1,10 @@
 """Defines the sections of a definitions file, and converts their items to messages and back.
 
 Fields have the names of the public API, and each item passes the broker's own checks as it is read.
+Where the result of a call such as `stored_exchange` is ignored, it serves only as such a check.
+
+`fields.fill(message)` sets the fields of a message from the keys of an entry, and `written` is its
+inverse, which leaves out the defaults. document.py has both.
 """
 
 from __future__ import annotations
@@ -51,10 +55,10 @@ from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeInfo
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest as Schedule
 from quorumq.v1.security_pb2 import AclEntry, Quota, UserInfo
 
-_POLICY = Policy(
+_POLICY_DEFAULTS = Policy(
     target=policies_pb2.POLICY_TARGET_ALL, matching=policies_pb2.POLICY_MATCHING_NATIVE
 )
-_MAPPING = MqttMapping(direction=mqtt_pb2.MQTT_DIRECTION_BOTH)
+_MAPPING_DEFAULTS = MqttMapping(direction=mqtt_pb2.MQTT_DIRECTION_BOTH)
 _NOT_MAPPING_SETTINGS = ("namespace", "topic", "exchange", "is_target_missing", "outbound_topic")
 
 
@@ -165,7 +169,7 @@ def _read_policy(fields: Fields) -> Policy:
         pattern=fields.require("pattern").text(),  # A forgotten one would match everything.
         settings={},
     )
-    policy.MergeFrom(_POLICY)
+    policy.MergeFrom(_POLICY_DEFAULTS)
     fields.fill(policy)
     fields.fill_from("settings", policy.settings)
     check_policy(policy)
@@ -174,7 +178,7 @@ def _read_policy(fields: Fields) -> Policy:
 
 def _write_policy(policy: Policy) -> Document:
     document = named(policy.name, policy.namespace) | {"pattern": policy.pattern}
-    document |= written(policy, _POLICY, without=["namespace"])
+    document |= written(policy, _POLICY_DEFAULTS, without=["namespace"])
     return document | {"settings": written(policy.settings)}
 
 
@@ -213,7 +217,9 @@ def _read_binding(fields: Fields) -> Binding:
     kind, target = _one_of(fields, "queue", "exchange")
     setattr(binding, kind, target.text())
     binding.routing_key = fields.text("routing_key", "")
-    binding.arguments.extend(sorted(_read_headers(fields, "arguments"), key=lambda one: one.name))
+    binding.arguments.extend(
+        sorted(_read_headers(fields, "arguments"), key=lambda header: header.name)
+    )
     stored_bindings(routing_pb2.BindRequest(bindings=[binding]), RequestContext())
     stored_arguments(binding.arguments)
     return binding
@@ -263,7 +269,7 @@ def _write_schedule(schedule: Schedule) -> Document:
 
 
 def _read_mapping(fields: Fields) -> MqttMapping:
-    mapping = MqttMapping(direction=_MAPPING.direction, qos=1)
+    mapping = MqttMapping(direction=_MAPPING_DEFAULTS.direction, qos=1)
     _read_target(fields, mapping, "exchange")
     fields.fill(mapping, without=_NOT_MAPPING_SETTINGS)
     check_mapping(mapping)
@@ -275,7 +281,7 @@ def _read_mapping(fields: Fields) -> MqttMapping:
 def _write_mapping(mapping: MqttMapping) -> Document:
     document = named(mapping.topic_filter, mapping.namespace, "topic_filter")
     document |= optional(topic=mapping.topic.partition("/")[2], exchange=mapping.exchange)
-    return document | written(mapping, _MAPPING, without=_NOT_MAPPING_SETTINGS)
+    return document | written(mapping, _MAPPING_DEFAULTS, without=_NOT_MAPPING_SETTINGS)
 
 
 def _mapping_item(mapping: MqttMapping) -> Item:
@@ -335,13 +341,14 @@ def _read_headers(fields: Fields, key: str) -> Iterator[Header]:
 
 
 def _written_headers(headers: Iterable[Header]) -> object:
-    table = {one.name: record_headers.field_value(one) for one in headers}
+    table = {header.name: record_headers.field_value(header) for header in headers}
     is_plain = all(type(value) in (str, int, bool, type(None)) for value in table.values())
     if is_plain and list(record_headers.headers_of(table)) == list(headers):
         return table
     return [
-        written(one) | ({"value": _written_bytes(one.value)} if one.HasField("value") else {})
-        for one in headers
+        written(header)
+        | ({"value": _written_bytes(header.value)} if header.HasField("value") else {})
+        for header in headers
     ]
 
 
@@ -371,7 +378,7 @@ POLICIES = Section("policies", kinds.OBJECT, _read_policy, _write_policy, _polic
 SCHEDULES = Section("schedules", kinds.OBJECT, _read_schedule, _write_schedule, _schedule_item)
 MAPPINGS = Section("mappings", kinds.OBJECT, _read_mapping, _write_mapping, _mapping_item)
 USERS = Section(
-    "users", kinds.USER, _read_user, _write_user, lambda one: Item("user", "", one.name)
+    "users", kinds.USER, _read_user, _write_user, lambda user: Item("user", "", user.name)
 )
 ACLS = Section("acls", kinds.ACL, _read_acls, _write_acl, acl_item)
 QUOTAS = Section("quotas", kinds.QUOTA, _read_quota, written, _quota_item)

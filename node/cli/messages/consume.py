@@ -36,7 +36,9 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # In effect no limit. A command can use tim
     among=["auto", "none"],
     help="auto: acknowledge each printed record. none: release all records on exit.",
 )
-@click.option("--exec", "executed", metavar="COMMAND", help="Shell command to run for each record.")
+@click.option(
+    "--exec", "shell_command", metavar="COMMAND", help="Shell command to run for each record."
+)
 @limit_option(
     "--concurrency",
     most=1_000,
@@ -69,7 +71,7 @@ def command(
     topic: str,
     subscription: str,
     ack: str,
-    executed: str | None,
+    shell_command: str | None,
     concurrency: int,
     count: int | None,
     idle_s: float | None,
@@ -95,12 +97,12 @@ def command(
     is a subscription with count_every_delivery, such as a named queue. There it counts, also for
     the up to 1,000 records that were fetched ahead. Nothing is fetched beyond --count.
     """
-    _check_exec(executed, ack)
+    _check_exec(shell_command, ack)
     settings = current_settings()
 
     async def work(client: Client) -> None:
         # With --exec, prefetched records would wait here while other consumers are idle.
-        window = concurrency if executed is not None else 1_000
+        window = concurrency if shell_command is not None else 1_000
         consumer = client.consumer(
             topic,
             subscription,
@@ -113,8 +115,8 @@ def command(
         async with consumer:
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, consumer.stop)
             idle = IdleWatch(client, consumer, idle_s=idle_s, timeout_s=settings.timeout_s)
-            if executed is not None:
-                await Commands(client, consumer, executed, count, idle=idle).run(concurrency)
+            if shell_command is not None:
+                await Commands(client, consumer, shell_command, count, idle=idle).run(concurrency)
             else:
                 printer = Printer(VALUE if value_only else settings.output)
                 try:
@@ -125,10 +127,11 @@ def command(
     change(work)
 
 
-def _check_exec(executed: str | None, ack: str) -> None:
-    if executed is not None and ack == "none":
+def _check_exec(shell_command: str | None, ack: str) -> None:
+    if shell_command is not None and ack == "none":
         raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
-    if executed is not None and not executed.strip():  # It would acknowledge every record.
+    if shell_command is not None and not shell_command.strip():
+        # It would acknowledge every record.
         raise click.UsageError("--exec is empty")
 
 
@@ -140,7 +143,7 @@ class IdleWatch:
     consumer: Consumer
     idle_s: float | None
     timeout_s: float
-    _stuck_s: float = 0.0
+    _stuck_s: float = 0.0  # how long records have waited while none arrived
 
     def record_came(self) -> None:
         self._stuck_s = 0.0
@@ -262,9 +265,9 @@ class Commands:
     command: str
     count: int | None
     idle: IdleWatch
-    _begun: int = 0
-    _running: int = 0
-    _changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _started_count: int = 0
+    _running_count: int = 0
+    _changed: asyncio.Event = field(default_factory=asyncio.Event)  # A command began or ended.
     _failure: failures.CommandFailed | None = None
     _has_dead_letters: bool | None = None  # It is looked up when first needed.
 
@@ -279,10 +282,10 @@ class Commands:
         await self.idle.settle()
 
     async def _handle(self, record: ConsumedRecord) -> None:
-        self._begun += 1
-        if self._begun == self.count:
+        self._started_count += 1
+        if self._started_count == self.count:
             self.consumer.stop()
-        self._running += 1
+        self._running_count += 1
         self._changed.set()
         try:
             exit_code = await execute(self.command, record)
@@ -292,13 +295,14 @@ class Commands:
                 exit_code = await self._retry_or_skip(record)
         except OSError as error:  # this machine's trouble, not the record's
             text = f"no process can be started for {self.command!r}: {error}"
-            self._end(record, "NOT_STARTED", text)
+            self._release_and_fail(record, "NOT_STARTED", text)
             return
         finally:
-            self._running -= 1
+            self._running_count -= 1
             self._changed.set()
             if self.count is not None:
-                _expect_only(self.consumer, self.count - self._begun + self._running)
+                _expect_only(self.consumer, self.count - self._started_count + self._running_count)
+        # Only failures are settled here. After exit code 0, `Consumer.run` acknowledges the record.
         if may_be_too_large and record.held.lease_id:
             # Stopping would let this record stop every consumer that receives it.
             failures.warn(
@@ -308,7 +312,7 @@ class Commands:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code in _CANNOT_RUN:
             text = f"the shell can not run {self.command!r}: exit code {exit_code}"
-            self._end(record, "USAGE", text)
+            self._release_and_fail(record, "USAGE", text)
         elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code:
@@ -319,7 +323,7 @@ class Commands:
                     f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
                     f" {error.message}. Exit code {RETRY} tries it again"
                 )
-                self._end(record, error.reason, text)
+                self._release_and_fail(record, error.reason, text)
             else:
                 await self._warn_if_discarded(record, exit_code)
 
@@ -351,8 +355,7 @@ class Commands:
                 f" {subscription} has no dead-letter topic: the record does not come again"
             )
 
-    def _end(self, record: ConsumedRecord, reason: str, message: str) -> None:
-        """Releases the record, and stops the consumer with an error."""
+    def _release_and_fail(self, record: ConsumedRecord, reason: str, message: str) -> None:
         record.release()
         self._failure = self._failure or failures.CommandFailed(reason, message)
         self.consumer.stop()
@@ -367,7 +370,7 @@ class Commands:
         while self.idle.idle_s is not None:
             self._changed.clear()
             try:
-                async with asyncio.timeout(None if self._running else self.idle.idle_s):
+                async with asyncio.timeout(None if self._running_count else self.idle.idle_s):
                     await self._changed.wait()
                 self.idle.record_came()
             except TimeoutError:
@@ -377,7 +380,7 @@ class Commands:
 
     async def _confirm_end(self) -> bool:
         try:
-            return await self.idle.confirm_idle() and not self._running
+            return await self.idle.confirm_idle() and not self._running_count
         except QuorumqError as error:
             self._failure = failed(error, changes=False)
         except failures.CommandFailed as failure:

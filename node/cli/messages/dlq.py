@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -101,27 +102,16 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(session.current_settings().timeout_s * 1000),
         )
-        if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
+        if (listing := await _list_unsettled(client, dead_letter_topic, count)) is None:
             return await _read_all(reader(), count)
-        letters, others = listing
-        rows = []
-        # The listing lacks the records themselves, so they are read from the topic.
-        for partition, group in groupby(letters, lambda letter: letter.partition):
-            wanted = {letter.offset: letter for letter in group}
-            async with reader(partitions=[partition], start=min(wanted)) as records:
-                last = max(wanted)
-                async for record in records:
-                    if record.offset in wanted and (row := _letter_dict(record)):
-                        source = wanted[record.offset]
-                        row["topic"] = source.source_topic
-                        rows.append(row | {"subscription": source.source_subscription})
-                    if record.offset >= last:
-                        break
-        return rows, others
+        letters, other_count = listing
+        return await _read_listed(reader, letters), other_count
 
-    rows, others = session.run(work)
-    if others:
-        ended = f". The search ended after {count} of them, see --count" if others == count else ""
+    rows, other_count = session.run(work)
+    if other_count:
+        ended = (
+            f". The search ended after {count} of them, see --count" if other_count == count else ""
+        )
         failures.warn(
             f"{dead_letter_topic} has records that are not dead letters,"
             f" `quorumq read {dead_letter_topic}` shows them{ended}"
@@ -129,44 +119,65 @@ def list_letters(dead_letter_topic: str, count: int) -> None:
     session.current_output().items(rows, _COLUMNS)
 
 
-async def _unsettled(
+async def _list_unsettled(
     client: Client, topic: str, count: int
 ) -> tuple[list[pb.ListedDeadLetter], int] | None:
     """Returns the first dead letters and the number of other records, at most `count` of each.
 
-    Returns None if a partition cannot list them, because it has no leader or an older one.
+    Returns None if a partition cannot list them, because its leader is missing or not upgraded.
     """
     letters = list[pb.ListedDeadLetter]()
-    others = 0
+    other_count = 0
     token = ""
     while True:
         page = await client.admin.summarize_dead_letters(
             topic, max_records=1, page_token=token, list_letters=True
         )
         counted = page.ungrouped_records + sum(group.record_count for group in page.groups)
-        if counted != len(page.letters) or any(part.HasField("error") for part in page.scanned):
+        is_fully_listed = counted == len(page.letters)
+        if not is_fully_listed or any(part.HasField("error") for part in page.scanned):
             return None
         letters += page.letters
-        others = others + page.other_records
+        other_count += page.other_records
         token = page.next_page_token
         # An ordinary topic, given by mistake, may be too long to be read to its end.
-        if not token or max(len(letters), others) >= count:
-            return letters[:count], min(others, count)
+        if not token or max(len(letters), other_count) >= count:
+            return letters[:count], min(other_count, count)
+
+
+async def _read_listed(
+    open_reader: Callable[..., Reader], letters: list[pb.ListedDeadLetter]
+) -> list[dict[str, Any]]:
+    """Reads the records of listed dead letters, which the listing itself lacks."""
+    rows = []
+    for partition, group in groupby(letters, lambda letter: letter.partition):
+        wanted = {letter.offset: letter for letter in group}
+        async with open_reader(partitions=[partition], start=min(wanted)) as records:
+            last = max(wanted)
+            async for record in records:
+                if record.offset in wanted and (row := _letter_dict(record)):
+                    source = wanted[record.offset]
+                    row["topic"] = source.source_topic
+                    rows.append(row | {"subscription": source.source_subscription})
+                if record.offset >= last:
+                    break
+    return rows
 
 
 async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], int]:
-    """Lists settled dead letters too, and waits for partitions that have no leader."""
+    """Reads the topic itself, as a fallback for `_list_unsettled`. This includes settled dead
+    letters, and waits for partitions that have no leader."""
     rows = list[dict[str, Any]]()
-    others = 0
+    other_count = 0
     async with reader as records:
         async for record in records:
             if row := _letter_dict(record):
                 rows.append(row)
             else:
-                others += 1
-            if count in (len(rows), others):
+                other_count += 1
+            if count in (len(rows), other_count):
                 break
-    return rows, others
+    return rows, other_count
 
 
 def _letter_dict(record: Record) -> dict[str, Any] | None:
@@ -270,7 +281,7 @@ def redrive(**given: Any) -> None:
     Each record is requeued once with its failure count reset, and is removed from the dead-letter
     topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
     """
-    _move(**given)
+    _redrive_or_purge(**given)
 
 
 @command.command("purge")
@@ -281,7 +292,7 @@ def redrive(**given: Any) -> None:
 @wait_option
 def purge(**given: Any) -> None:
     """Delete dead letters, including settled ones that are still stored."""
-    _move(discard=True, **given)
+    _redrive_or_purge(discard=True, **given)
 
 
 def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
@@ -298,7 +309,7 @@ def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
         )
 
 
-def _move(
+def _redrive_or_purge(
     dead_letter_topic: str,
     *,
     rate: int | None = None,

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -43,6 +43,11 @@ _RECENT_S = 2.0
 _RECORD_OVERHEAD_BYTES = 16
 
 
+class _BatchStart(NamedTuple):
+    records_before: int
+    line_number: int
+
+
 class Sent:
     """Tracks which of the sent lines are stored. A batch is stored entirely or not at all."""
 
@@ -51,14 +56,13 @@ class Sent:
         self.value_bytes = 0
         self.duplicates = 0
         self.line_number = 1  # This is the next line. Blank JSON lines are not records.
-        # For each unconfirmed batch: the number of records before it, and its first line.
-        self._open: dict[Batch, tuple[int, int]] = {}
+        self._unconfirmed: dict[Batch, _BatchStart] = {}  # in flight, or failed
         self.failure: QuorumqError | None = None  # The error of the first failed batch.
         self._failed = asyncio.Event()
 
     def add(self, batch: Batch, value_bytes: int) -> None:
         if batch.count == 1:  # it begins with this line
-            self._open[batch] = (self.records, self.line_number)
+            self._unconfirmed[batch] = _BatchStart(self.records, self.line_number)
             batch.waiters.append(partial(self._resolved, batch))
         self.records += 1
         self.line_number += 1
@@ -67,8 +71,8 @@ class Sent:
     def _resolved(self, batch: Batch) -> None:
         error = batch.first_error()
         if error is None:
-            del self._open[batch]
-            if batch.features & 1 << FEATURE_DEDUP_ID:
+            del self._unconfirmed[batch]
+            if batch.features & (1 << FEATURE_DEDUP_ID):
                 results = (RecordFuture(batch, index).result() for index in range(batch.count))
                 self.duplicates += sum(result.duplicate for result in results)
         elif self.failure is None:
@@ -85,15 +89,18 @@ class Sent:
         """Returns the failure with the line at which to continue. No batch may be in flight."""
         error = self.failure or error
         failure = session.failed(error, changes=True) if isinstance(error, QuorumqError) else error
-        missing = {b: before for b, before in self._open.items() if not b.is_stored}
-        before, line_number = min(missing.values(), default=(self.records, self.line_number))
-        stored_after = self.records - before - sum(batch.count for batch in missing)
+        missing = {
+            batch: start for batch, start in self._unconfirmed.items() if not batch.is_stored
+        }
+        unsent = _BatchStart(self.records, self.line_number)
+        stored_before, line_number = min(missing.values(), default=unsent)
+        stored_after = self.records - stored_before - sum(batch.count for batch in missing)
         in_doubt = 0
         for batch in missing:
             batch_error = batch.first_error()
             if batch_error is not None and not batch_error.outcome_known:
                 in_doubt += batch.count
-        text = f"line {line_number}: {failure.message}; {before} before it are stored"
+        text = f"line {line_number}: {failure.message}; {stored_before} before it are stored"
         if stored_after:
             text += f", and {stored_after} behind it"
         if in_doubt:
@@ -101,7 +108,7 @@ class Sent:
         code = failure.exit_code
         if code in (failures.UNAVAILABLE, failures.OUTCOME_UNKNOWN):
             # To do all of it again would store some lines twice.
-            is_partly_done = before or stored_after or in_doubt
+            is_partly_done = stored_before or stored_after or in_doubt
             code = failures.OUTCOME_UNKNOWN if is_partly_done else failures.UNAVAILABLE
         return failures.CommandFailed(failure.reason, text, exit_code=code)
 
@@ -202,7 +209,7 @@ def command(
     )
     # --delay-ms 0 has an effect only on JSON records, whose delivery time it clears.
     has_options = any(delivery) or given["input_format"] == "jsonl"
-    wanted = ProduceSettings(
+    settings = ProduceSettings(
         key=None if key is None else os.fsencode(key),
         key_separator=None if key_separator is None else parse_separator(key_separator),
         headers=session.parse_pairs(headers, option="--header"),
@@ -212,7 +219,9 @@ def command(
     )
     timeout_ms = int(session.current_settings().timeout_s * 1000)
 
-    sent, seconds = session.change(lambda client: _produce(client, topic, file, wanted, timeout_ms))
+    sent, seconds = session.change(
+        lambda client: _produce(client, topic, file, settings, timeout_ms)
+    )
     shown = {
         "topic": topic,
         "records": sent.records,
@@ -224,39 +233,39 @@ def command(
 
 
 async def _produce(
-    client: Client, topic: str, file: str, wanted: ProduceSettings, timeout_ms: int
+    client: Client, topic: str, file: str, settings: ProduceSettings, timeout_ms: int
 ) -> tuple[Sent, float]:
     """Returns what was sent and the elapsed time in seconds."""
     began = time.monotonic()
     producer = client.producer(
         topic,
-        compression=wanted.compression,
+        compression=settings.compression,
         delivery_timeout_ms=timeout_ms,
         open_timeout_ms=timeout_ms,
     )
     try:
-        if wanted.input_format == "jsonl":
+        if settings.input_format == "jsonl":
             (metadata,) = (await client.admin.metadata(topic)).topics
             if metadata.HasField("error"):
                 raise from_message(metadata.error)
-            wanted = replace(wanted, topic_partitions=len(metadata.partitions))
+            settings = replace(settings, topic_partitions=len(metadata.partitions))
         await producer.start()
     except QuorumqError as error:
         failure = session.failed(error, changes=False)
         failure.message += "; no line was sent"
         raise failure from error
     async with producer:
-        return await produce_lines(producer, file, wanted), time.monotonic() - began
+        return await produce_lines(producer, file, settings), time.monotonic() - began
 
 
-async def produce_lines(producer: Producer, file: str, wanted: ProduceSettings) -> Sent:
-    """Raises CommandFailed."""
+async def produce_lines(producer: Producer, file: str, settings: ProduceSettings) -> Sent:
+    """Sends all lines, and waits until they are stored. Raises CommandFailed."""
     sent = Sent()
-    given = lines(file, wanted.input_format, wanted.encoding)
+    given = lines(file, settings.input_format, settings.encoding)
     try:
         async with TaskGroup("produce") as tasks:
-            tasks.start(sent.fail(), name="failures")  # also while no line comes
-            await _send(producer, given, wanted, sent)
+            tasks.start(sent.fail(), name="failures")  # It also interrupts a wait for input.
+            await _send(producer, given, settings, sent)
             await producer.flush()
             tasks.cancel()
     except (QuorumqError, failures.CommandFailed) as error:
@@ -274,20 +283,20 @@ async def produce_lines(producer: Producer, file: str, wanted: ProduceSettings) 
 
 
 async def _send(
-    producer: Producer, given: AsyncIterator[bytes], wanted: ProduceSettings, sent: Sent
+    producer: Producer, given: AsyncIterator[bytes], settings: ProduceSettings, sent: Sent
 ) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     shown_at = 0.0
-    is_jsonl = wanted.input_format == "jsonl"
-    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, wanted).send
+    is_jsonl = settings.input_format == "jsonl"
+    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, settings).send
     read_ahead = ReadAhead()
     async for line in given:
         if is_jsonl and not line.strip():
             sent.line_number += 1
             continue
-        if wanted.rate is not None:
-            ahead_s = began + sent.records / wanted.rate - loop.time()
+        if settings.rate is not None:
+            ahead_s = began + sent.records / settings.rate - loop.time()
             if ahead_s > _AHEAD_S:
                 await asyncio.sleep(ahead_s)
         if sent.records % _READY_EVERY == 0:
@@ -304,10 +313,10 @@ async def _send(
         read_ahead.add(future.batch, value_bytes)
         if read_ahead.is_full:
             await read_ahead.wait_for_room()
-        if wanted.shows_progress and loop.time() - shown_at >= _PROGRESS_S:
+        if settings.shows_progress and loop.time() - shown_at >= _PROGRESS_S:
             shown_at = loop.time()
             _progress(sent, shown_at - began)
-    if wanted.shows_progress:
+    if settings.shows_progress:
         _progress(sent, loop.time() - began)
         print(file=sys.stderr)
 

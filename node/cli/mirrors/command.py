@@ -1,4 +1,8 @@
-"""`quorumq mirror`."""
+"""Implements `quorumq mirror`.
+
+A *drain* is a mirror that removes the messages from its source. The state DRAINING is unrelated: in
+it, a planned promotion copies the rest, before PROMOTING and PROMOTED.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ from quorumq.errors import (
 from quorumq.v1 import mirrors_pb2 as pb
 
 _POLL_S = 0.25
-_UNCONSUMED = "unless consumers are quick enough, this drain"
+_DRAIN_WARNING_SUBJECT = "unless consumers are quick enough, this drain"
 
 _name_argument = click.argument("name", shell_complete=complete_mirror)
 _rate_option = click.option(
@@ -155,11 +159,11 @@ def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any)
 
     try:
         response = call(allow_data_loss=yes and given["drain"])
-        warn_of_losses(response.impact, _UNCONSUMED)
+        warn_of_losses(response.impact, _DRAIN_WARNING_SUBJECT)
     except failures.CommandFailed as failure:
         if "allow_data_loss is needed" not in failure.message:
             raise
-        warn_of_losses(call(dry_run=True).impact, _UNCONSUMED)
+        warn_of_losses(call(dry_run=True).impact, _DRAIN_WARNING_SUBJECT)
         confirm(yes, "a drain that may delete messages", "The source keeps no copy. Continue?")
         response = call(allow_data_loss=True)
     if given["dry_run"]:
@@ -268,8 +272,8 @@ def promote(name: str, force: bool, dry_run: bool, wait: bool, wait_s: float, ye
 
     async def work(client: Client) -> pb.Mirror | None:
         mirror = await client.mirrors.promote_mirror(name, force=force, allow_data_loss=allows_loss)
-        passing = pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING
-        return await _watch(client, mirror, passing, wait_s) if wait else mirror
+        pending_states = pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING
+        return await _watch(client, mirror, pending_states, wait_s) if wait else mirror
 
     if (mirror := run(work, changes=True)) is None:
         raise failures.CommandFailed("MIRROR_NOT_FOUND", f"mirror {name} was deleted meanwhile")
@@ -307,11 +311,11 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
     question = f"Delete mirror {name}?"
     if mirror.state == pb.MIRROR_STATE_HANDED_OVER:
         question = f"Another cluster has taken over. Delete {name}, so that both accept writes?"
-    elif delete_topics and (doomed := mirror.set_aside_topics + mirror.topics):
-        question = f"Delete mirror {name} and {doomed:,} read-only topics?"
+    elif delete_topics and (topic_count := mirror.set_aside_topics + mirror.topics):
+        question = f"Delete mirror {name} and {topic_count:,} read-only topics?"
     is_standby = mirror.config.source and not mirror.HasField("promotion")
-    has_logins = is_standby and mirror.config.include_security
-    if has_logins:
+    deletes_logins = is_standby and mirror.config.include_security
+    if deletes_logins:
         question = f"The users and rights that it has copied are deleted too. {question}"
     if mirror.config.drain:  # Its queues can expire again.
         warn_of_losses(run(lambda client: client.mirrors.estimate_promotion(name)), "this deletion")
@@ -323,7 +327,7 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
         try:
             return await _watch(client, deleting, (deleting.state,), wait_s) if wait else None
         except (Unauthenticated, PermissionDenied):
-            if not has_logins:
+            if not deletes_logins:
                 raise
             failures.warn("your login or its rights were deleted with the mirror")
             return None
@@ -337,13 +341,13 @@ def delete(name: str, delete_topics: bool, wait: bool, wait_s: float, yes: bool)
 
 
 async def _watch(
-    client: Client, mirror: pb.Mirror, passing: tuple[int, ...], wait_s: float
+    client: Client, mirror: pb.Mirror, pending_states: tuple[int, ...], wait_s: float
 ) -> pb.Mirror | None:
-    """Prints progress while the state is in `passing`. Returns the last status, or None if gone."""
+    """Prints progress while the state is pending. Returns the last status, or None if deleted."""
     last_line = ""
     with suppress(TimeoutError):
         async with asyncio.timeout(wait_s):
-            while mirror.state in passing:
+            while mirror.state in pending_states:
                 line = progress_line(mirror)
                 if line != last_line:
                     print(line, file=sys.stderr)

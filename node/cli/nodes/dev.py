@@ -151,9 +151,12 @@ def command(
                 members = stack.enter_context(_prepared_nodes(directory, layout, overrides))
                 standby = None
                 if layout.standby:
-                    place = directory / "standby", layout.of_standby()
-                    others = stack.enter_context(_prepared_nodes(*place, overrides))
-                    standby = DevStandby(*place, others, members)
+                    standby_dir = directory / "standby"
+                    standby_layout = layout.of_standby()
+                    standby_nodes = stack.enter_context(
+                        _prepared_nodes(standby_dir, standby_layout, overrides)
+                    )
+                    standby = DevStandby(standby_dir, standby_layout, standby_nodes, members)
                 dev_directory.save_layout(directory, layout)
                 supervisor = DevSupervisor(members, standby, source, is_temporary=data_dir is None)
                 uvloop.run(supervisor.run())

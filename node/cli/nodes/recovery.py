@@ -1,7 +1,8 @@
 """Plans and carries out `quorumq cluster recover --all`.
 
 It recovers the controller, removes the lost nodes, and then recovers each partition that has lost
-its majority. A *salvaged* node runs on what it could read from a damaged disk.
+its majority. A *salvaged* node runs on what it could read from a damaged disk. A *member* is a
+node or one of its worker processes. An *incarnation* tells a node from a replacement with its id.
 
 Each step is an ordinary request that the cluster checks by itself, and is skipped if it has been
 done. An interrupted recovery therefore continues when the command is repeated.
@@ -151,6 +152,7 @@ async def plan_recovery(
 
 
 def _findings(node: pb.NodeInfo) -> list[str]:
+    """Returns the damage that the latest salvage of each of the node's workers has found."""
     latest = {one.member_id: one for one in node.set_aside if one.is_salvaged}
     return [finding for one in latest.values() for finding in one.findings or [one.reason]]
 
@@ -171,14 +173,10 @@ async def _find_lost_partitions(
             for row in topic.partitions:
                 surviving = [n for n in row.replica_node_ids if n in survivors]
                 lost = [n for n in row.replica_node_ids if n not in survivors]
-                # A leader may not have noticed the loss yet. And since the replicas include those
-                # that do not vote, a partition without a leader is tried even if most survive.
-                is_outnumbered = len(surviving) <= len(lost) and any(n in plan.lost for n in lost)
-                intact = [n for n in surviving if n not in plan.salvaged]
-                needs_salvaged = intact != surviving and 2 * len(intact) <= len(
-                    row.replica_node_ids
-                )
-                if row.leader.node_id in survivors and not (is_outnumbered or needs_salvaged):
+                # Since the replicas include those that do not vote, a partition without a leader is
+                # tried even if most survive. And a leader may not have noticed the loss yet.
+                has_leader = row.leader.node_id in survivors
+                if has_leader and not _lacks_majority(plan, surviving, lost):
                     unaffected += 1
                 else:
                     outcome = RECOVER if surviving else GONE
@@ -189,12 +187,32 @@ async def _find_lost_partitions(
     plan.unaffected_partitions = unaffected
 
 
+def _lacks_majority(plan: RecoveryPlan, surviving: list[int], lost: list[int]) -> bool:
+    """Returns whether lost or salvaged nodes leave a partition without an intact majority."""
+    is_outnumbered = len(surviving) <= len(lost) and any(n in plan.lost for n in lost)
+    intact = [n for n in surviving if n not in plan.salvaged]
+    needs_salvaged = intact != surviving and 2 * len(intact) <= len(surviving) + len(lost)
+    return is_outnumbered or needs_salvaged
+
+
 async def carry_out(client: Client, plan: RecoveryPlan) -> None:
     """Recovers the cluster, and replaces the plan's partitions with the outcomes."""
     if plan.recovers_controller:
         await _recover_controller(client, plan)
     if plan.salvaged:
         await _await_catalogs(client, plan.lost)
+    await _remove_lost_members(client, plan)
+    # The recovered controller may know topics that the node behind the preview did not.
+    await _find_lost_partitions(client, await client.admin.get_cluster(), plan)
+    slots = asyncio.Semaphore(_AT_ONCE)
+    wanted = [partition for partition in plan.partitions if partition.outcome == RECOVER]
+    await asyncio.gather(*(_recover(client, partition, slots) for partition in wanted))
+    # A partition that is still marked RECOVER has a leader after all.
+    plan.unaffected_partitions += plan.count(RECOVER)
+    plan.partitions = [partition for partition in plan.partitions if partition.outcome != RECOVER]
+
+
+async def _remove_lost_members(client: Client, plan: RecoveryPlan) -> None:
     for node_id, incarnation in plan.lost.items():
         cluster = await client.admin.get_cluster()
         # A node with an empty disk may have taken its place meanwhile.
@@ -207,13 +225,6 @@ async def carry_out(client: Client, plan: RecoveryPlan) -> None:
         if is_lost:
             await client.admin.remove_node(node_id, force=True)
             _report(f"removed {plan.name_of(node_id)}")
-    # The recovered controller may know topics that the node behind the preview did not.
-    await _find_lost_partitions(client, await client.admin.get_cluster(), plan)
-    slots = asyncio.Semaphore(_AT_ONCE)
-    wanted = [partition for partition in plan.partitions if partition.outcome == RECOVER]
-    await asyncio.gather(*(_recover(client, partition, slots) for partition in wanted))
-    plan.unaffected_partitions += plan.count(RECOVER)
-    plan.partitions = [partition for partition in plan.partitions if partition.outcome != RECOVER]
 
 
 async def _recover_controller(client: Client, plan: RecoveryPlan) -> None:

@@ -46,7 +46,7 @@ _TRANSACTION_COLUMNS = (
     ("by transaction", "blocking_transaction_id"),
 )
 _DEAD_LETTER_COLUMNS = (("waiting dead letters", "waiting_dead_letters"),)
-_NOT_LISTED = (
+_UNLISTED_SETTINGS = (
     "shows_delivery_count",
     "arguments_json",
     "arguments_added_later",
@@ -227,12 +227,7 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
     rows = [as_dict(queue) | figures.of(queue.topic, queue.subscription) for queue in found]
     if output.form == "table":
         for row in rows:
-            settings = _notable(row.get("config") or {}) | _notable(row.get("policy", {}))
-            for name in _NOT_LISTED:
-                settings.pop(name, None)
-            if "exclusive_node_id" in row:
-                settings["exclusive_node_id"] = row["exclusive_node_id"]
-            row["settings"] = settings or None
+            row["settings"] = _listed_settings(row) or None
             row["waiting_dead_letters"] = row.get("account", {}).get("waiting_dead_letters")
     columns: list[tuple[str, str]] = list(_COLUMNS)
     for heading, key in _DEAD_LETTER_COLUMNS + _POLICY_COLUMNS + READ_ONLY_COLUMNS:
@@ -241,6 +236,16 @@ def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any
     if any(queue.withheld_messages for queue in found):
         columns += _TRANSACTION_COLUMNS
     figures.show(rows, columns, order)
+
+
+def _listed_settings(row: dict[str, Any]) -> dict[str, Any]:
+    """Returns the settings column of a queue, whose own policy overrides its declaration."""
+    settings = _without_defaults(row.get("config") or {}) | _without_defaults(row.get("policy", {}))
+    for name in _UNLISTED_SETTINGS:
+        settings.pop(name, None)
+    if "exclusive_node_id" in row:
+        settings["exclusive_node_id"] = row["exclusive_node_id"]
+    return settings
 
 
 @command.command("describe")
@@ -313,11 +318,11 @@ def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
     shown = as_dict(queue)
     if output.form == "table":
         shown.pop("account", None)
-        shown |= _notable(shown.pop("config", None) or {})
+        shown |= _without_defaults(shown.pop("config", None) or {})
         for name in ("member_queues", "policy_name", "operator_policy_name"):
             if not shown[name]:
                 del shown[name]
-        if own_policy := _notable(shown.pop("policy", {})):
+        if own_policy := _without_defaults(shown.pop("policy", {})):
             shown["policy"] = own_policy
         for name, meter in shown.pop("activity", {}).items():
             shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
@@ -325,7 +330,7 @@ def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:
     effective.print_table()
 
 
-def _notable(config: dict[str, Any]) -> dict[str, Any]:
+def _without_defaults(config: dict[str, Any]) -> dict[str, Any]:
     """Leaves out the defaults, and shows that an empty name is set."""
     return {
         name: "''" if value == "" else value

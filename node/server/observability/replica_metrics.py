@@ -2,7 +2,7 @@
 
 The number of series is bounded. The TOPICS_SHOWN_MAX topics that most need attention have their
 own, and the rest are summed as topic="(others)". Partitions have series only while the node holds
-at most PARTITIONS_SHOWN_MAX of them. If the shared topics are too many to be surveyed, only those
+at most PARTITIONS_SHOWN_MAX of them. If the shared topics are too many to read them all, only those
 in use and those with the largest backlogs are read. These keep changing, so one has its own series
 only with NAMED_BACKLOG_MIN records, or with one that has waited for NAMED_AGE_MS_MIN.
 
@@ -44,7 +44,7 @@ PARTITIONS_SHOWN_MAX = 256
 NAMED_BACKLOG_MIN = 1_000
 NAMED_AGE_MS_MIN = 10_000
 _GROUPS_PER_TURN = 5_000
-_SUM_US = 3
+_SUM_US = 3  # the estimated time for one topic, which `Steps` yield to pace the work
 
 _GROUP_GAUGES = {
     "replicas": "Replicas on this node, the controller's included.",
@@ -96,14 +96,14 @@ async def replica_metrics(
 ) -> list[Metric]:
     """Reads the metrics of the replicas, and adds their deliveries to the node's counters."""
     held = list(replicas)
-    scrape = _Scrape(cluster, catalog, await _leaderless(cluster, catalog))
+    scrape = _Scrape(cluster, catalog, await _count_leaderless(cluster, catalog))
     scrape.add_unopened(unopened_replicas)
     for local in held:
         await scrape.add_replica(local)
     if instances is not None:
         await scrape.add_instances(instances)
     await WorkPace().run(scrape.limit_series())
-    return [*scrape.families(), *_shared(catalog, held)]
+    return [*scrape.families(), *_shared_gauges(catalog, held)]
 
 
 class _Scrape:
@@ -115,7 +115,8 @@ class _Scrape:
         self._catalog = catalog
         self._leaderless = leaderless
         self._pace = WorkPace()
-        self._groups: Counter[str] = Counter()
+        self._groups: Counter[str] = Counter()  # by the keys of _GROUP_GAUGES
+        # By topic name, and then by the keys of _TOPIC_GAUGES.
         self._topics: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._partitions: dict[tuple[str, int], Group] = {}
         self._subscriptions = SubscriptionSums(catalog)
@@ -150,12 +151,14 @@ class _Scrape:
         within = Deadline(READING_S)
         for topic in {topic.number: topic for topic in topics}.values():
             group_id = topic.group_ids[0]
-            if (local := instances.router.led_here(group_id, loads=False)) is None:
+            local = instances.router.led_here(group_id, loads=False)
+            if local is None:  # It is not in memory ("parked"), or another node leads it.
                 reading = await instances.read_parked(topic, within, self._pace)
             else:
                 local.store.count_deliveries()
                 reading = await self._read(topic, local)
-            name = topic.name if is_surveyed(catalog) or self._stands_out(reading) else OTHERS
+            has_own_series = is_surveyed(catalog) or self._stands_out(reading)
+            name = topic.name if has_own_series else OTHERS
             if (host := instances.router.instances.host(group_id)) is not None:
                 await self._add_partition(name, topic, host.raft, reading)
                 if name != OTHERS:
@@ -260,10 +263,10 @@ class _Scrape:
         yield from self._subscriptions.families()
         yield from self._transactions.families()
         if len(self._partitions) <= PARTITIONS_SHOWN_MAX:
-            yield from _partitions(self._partitions)
+            yield from _partition_gauges(self._partitions)
 
 
-def _shared(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> Iterator[Metric]:
+def _shared_gauges(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> Iterator[Metric]:
     stores = [local.store for local in replicas if isinstance(local.store, SharedStore)]
     yield gauge("shared_topics", "Shared topics of the cluster.", catalog.shared.counters.topics)
     yield gauge(
@@ -283,7 +286,7 @@ def _shared(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> Iterator
     )
 
 
-async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
+async def _count_leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
     """Counts the leaderless partitions of the whole cluster, since no leader reports them."""
     counts: Counter[int] = Counter()
     async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
@@ -296,7 +299,7 @@ async def _leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
     return sums
 
 
-def _partitions(groups: Mapping[tuple[str, int], Group]) -> Iterator[Metric]:
+def _partition_gauges(groups: Mapping[tuple[str, int], Group]) -> Iterator[Metric]:
     labels = ["topic", "partition"]
     terms = {place: group.term for place, group in groups.items()}
     leads = {place: group.is_leader for place, group in groups.items()}

@@ -4,7 +4,9 @@
 
 Unlike in a JMS selector, keywords are in upper case, strings are ordered, values are never
 converted, and NOT binds more loosely than a comparison. Values are bool, int, float or str; see
-`binary_text`. An identifier is looked up as PRIORITY, NOW_MS, `p.FIELD` or `a.NAME`.
+`binary_text`. An identifier is looked up as PRIORITY, NOW_MS, `p.FIELD` or `a.NAME`. The prefixes
+are the sections of a message: header, properties and application properties. None stands for both
+NULL and UNKNOWN.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ _RESERVED = (
 _SECTIONS = {"": "a", "application_properties": "a", "properties": "p", "header": "h"}
 _FIELDS = (PRIORITY, *(f"p.{name}" for name in PROPERTY_FIELDS))
 _NUMBERS = (int, float)
-_OPERAND_US = 3
+_OPERAND_US = 3  # the estimated time to evaluate one operand
 
 
 def compile_sql(text: str) -> Selector:
@@ -92,6 +94,7 @@ def _tokens_of(text: str) -> Iterator[Token]:
         if (found := _TOKEN.match(text, start)) is None:
             raise SelectorError(start + 1, f"unexpected {text[start]!r}")
         word = found[0]
+        # Each sign and keyword is a kind of its own.
         kind = word if found.lastgroup == "sign" or word in _KEYWORDS else str(found.lastgroup)
         if kind != "space":
             count += 1
@@ -126,7 +129,7 @@ class _SqlParser(TokenReader):
     def _negation(self) -> Expression:
         if self._next.kind != "NOT":
             return self._comparison()
-        return build.inverse(_truth(self._nested(self._negation)))
+        return build.inverse(_as_condition(self._nested(self._negation)))
 
     def _comparison(self) -> Expression:
         left = self._sum()
@@ -138,7 +141,7 @@ class _SqlParser(TokenReader):
             self._expect("NULL")
             left = build.is_null(left)
         elif sign := self._accept("LIKE"):
-            left = self._like(_only(str, left), sign)
+            left = self._like(_of_type(str, left), sign)
         elif self._accept("IN"):
             left = self._in(left)
         elif is_negated:
@@ -146,13 +149,15 @@ class _SqlParser(TokenReader):
         return build.inverse(left) if is_negated else left
 
     def _like_text(self, text: str, escape: str | None, sign: Token) -> str:
-        """Here the escape character may precede any other, where it has no effect."""
+        """Returns a LIKE pattern without the escapes of ordinary characters, which AMQP allows."""
+        # Each part is one character, together with the escape before it.
         parts = re.findall(f"{re.escape(escape)}?." if escape else ".", text, re.DOTALL)
-        if escape in parts or re.search(r"[\x00-\x1f\x7f]", text):
+        ends_with_lone_escape = escape in parts
+        if ends_with_lone_escape or re.search(r"[\x00-\x1f\x7f]", text):
             raise SelectorError(
                 sign.position, "the pattern is incomplete or has control characters"
             )
-        return "".join(one if one[-1] in ("%", "_", escape) else one[-1] for one in parts)
+        return "".join(part if part[-1] in ("%", "_", escape) else part[-1] for part in parts)
 
     def _in(self, left: Expression) -> Expression:
         self._expect("(")
@@ -220,19 +225,20 @@ def _identifier(token: Token) -> str:
     return name
 
 
-def _only(kind: type, operand: Expression) -> Expression:
+def _of_type(kind: type, operand: Expression) -> Expression:
     """Makes the values of all other types UNKNOWN."""
     read = operand.evaluate
     return Expression(lambda values: value if type(value := read(values)) is kind else None)
 
 
-_truth = partial(_only, bool)
+_as_condition = partial(_of_type, bool)
 
 
 def _junction(operands: list[Expression], *, decisive: bool) -> Expression:
+    """Returns an OR if `decisive` is True, and otherwise an AND."""
     if len(operands) == 1:
         return operands[0]
-    return build.junction(list(map(_truth, operands)), decisive=decisive)
+    return build.junction(list(map(_as_condition, operands)), decisive=decisive)
 
 
 def _binary(
@@ -244,6 +250,7 @@ def _binary(
 
 
 def _apply(operation: Callable[[Any, Any], object], left: Any, right: Any) -> object:
+    """Propagates NULL. Raises EvaluationFailed if both operands are overlong texts."""
     if left is None or right is None:
         return None
     if type(left) is type(right) is str and min(len(left), len(right)) > TEXT_CHARACTERS_MAX:

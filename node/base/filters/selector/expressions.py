@@ -2,6 +2,9 @@
 
 Conditions follow SQL's three-valued logic, and None stands for both NULL and UNKNOWN.
 `converts_strings` is true if the selector begins with `convert_string_expressions:`.
+
+Each closure takes the `Values` of one record, and adds the estimated microseconds of its slower
+operations to `values.spent_us`.
 """
 
 from __future__ import annotations
@@ -160,6 +163,7 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         if left_value is None:
             return True if right_value is None else None
         if _is_long(left_value) and _is_long(right_value):
+            # Equal texts share one original, so a repeated comparison need not read them again.
             return values.original(left_value) is values.original(right_value)
         values.spent_us += _operation_us(left_value)
         return right_value is not None and are_equal(left_value, right_value, converts_strings)
@@ -276,6 +280,7 @@ def negative(operand: Expression, times: int) -> Expression:
             value = negate(value)
         return value
 
+    # A negated constant is computed now, with values that have no identifiers.
     constant = None if operand.value is None else evaluate(Values(lambda _: None))
     return Expression(evaluate, operand.depth + times, value=constant)
 
