@@ -5,8 +5,8 @@ and measures how long it has stayed the same. It stores the digest and its first
 as an IdleMark, so that the next leader continues from there. Between polls, the work does not
 depend on the number of subscriptions.
 
-The instance of a shared topic is followed only while it is loaded, and is parked until its next
-poll.
+A shared topic's partition, called an *instance*, is followed only while it is loaded. It may be
+*parked*, which leaves it only on disk, until its next poll.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class _Clock:
     period_ms: int = 0
     poll_at_ms: int = 0
     mark: IdleMark | None = None  # None until the first poll
-    idle_from_ms: int = 0
-    spared_until_ms: int | None = None  # None until all partitions have answered
+    idle_from_ms: int = 0  # when the digest last changed
+    spared_until_ms: int | None = None  # the end of the grace; None until all partitions answer
     # The idle time includes the wall time that had passed before this node took over.
     is_inherited: bool = False
 
@@ -264,10 +264,12 @@ class IdleSubscriptions:
         last = clock.mark
         stored = self._catalog.idle_mark(number)
         if last is None and stored and stored.digest == digest and stored.since_ms <= wall_ms:
+            # This node's first poll finds no use since the stored mark, so that stays valid.
             clock.mark = stored
             clock.is_inherited = True
             clock.idle_from_ms = self._now_ms - (wall_ms - stored.since_ms)
         elif last is None or last.digest != digest or digest == IN_USE:
+            # The subscription was used, or nothing is known about it. The idle time starts again.
             clock.mark = IdleMark(subscription=number, digest=digest, since_ms=wall_ms)
             clock.idle_from_ms = self._now_ms
             clock.is_inherited = False
@@ -297,7 +299,7 @@ class IdleSubscriptions:
     def _must_store(self, mark: IdleMark, row: Subscription, topic: Topic) -> bool:
         """Returns whether the catalog's mark must be replaced by this one."""
         stored = self._catalog.idle_mark(row.number)
-        if not mark.digest:
+        if not mark.digest:  # Such a mark removes the stored one.
             return stored is not None
         # An instance is polled at every load. Its outdated mark is harmless until the next poll.
         recent_ms = min(self._period_ms(row) // _POLLS, _RECENT_POLL_MS) // 2

@@ -97,6 +97,8 @@ class DeadLetterMover:
 
 @dataclass(slots=True)
 class _Pass:
+    """Tracks one pass. It has dealt with all letters below `next_number`."""
+
     next_number: int = 0
     waiting_letters: int = 0
     retried_max: int = 1  # letters in the next batch of those that have waited
@@ -206,7 +208,8 @@ class _QueueMover:
         else:
             source = self._active_source()
             count_max = None
-            if (movable >> (first - oldest)) & 1:
+            has_waited = (movable >> (first - oldest)) & 1
+            if has_waited:
                 count_max = self._pass.retried_max
                 self._pass.retried_max = min(count_max * _RETRIED_GROWTH, WAITING_MAX)
             numbers = range(first, oldest + OVERTAKING_MAX)
@@ -297,8 +300,8 @@ class _QueueMover:
         queue = subscription.name if subscription else ""
         are_bare = self._check_group_configs(source, queue, target)
         records = topic_records(source.name, origin.partition, queue, batch, are_bare=are_bare)
-        below = (await node.store.store(partition, origin, batch_of(records))).next_number
-        count = min(below - origin.number, len(records))
+        stored_below = (await node.store.store(partition, origin, batch_of(records))).next_number
+        count = min(stored_below - origin.number, len(records))
         node.counters.plain_dead_letters += count
         return Outcome(kept=run_bits(0, count))
 

@@ -3,6 +3,10 @@
 A redrive strips a dead letter's headers and then deletes the dead letter, which would leave nothing
 that links the copy to its original. The link is therefore stored with the copy's batch, in columns
 that the state machine treats as opaque and that consumers never receive.
+
+The broker's own appends have an `origin`, which names their source and which no producer can set.
+A *routed* letter has passed through a dead-letter exchange, and has its history in one header.
+Other letters have a set of headers for each time that they were given up (letters.py).
 """
 
 from __future__ import annotations
@@ -41,18 +45,7 @@ def details_of(
     record: records_pb2.Record, append: Append | None
 ) -> tuple[pb.LetterDetails, int] | None:
     """Returns why a record was last given up and its offset then, or None for other records."""
-    values: dict[str, bytes] = {}
-    history: list[bytes] = []
-    for header in record.headers:
-        if not header.name.startswith(LETTER_PREFIX):
-            continue
-        name = header.name.removeprefix(LETTER_PREFIX)
-        if name == "reason":  # A record that was given up again has a further set of headers.
-            values = {}
-            history = []
-        if name == "history":
-            history.append(header.value)
-        values[name] = header.value
+    values, history = _latest_header_set(record)
     if "reason" not in values or "offset" not in values:
         return _routed_details(record, append)
     details = pb.LetterDetails(
@@ -68,9 +61,31 @@ def details_of(
         at_ms = round(datetime.fromisoformat(time).timestamp() * 1000)
         details.attempts.add(at_ms=at_ms, reason=reason)
     if append is not None and append.origin is not None and not append.features & ADDRESSED:
-        details.topic_id = append.origin.topic_id.partition(" ")[0]  # See `numbered_by`.
+        details.topic_id = _source_topic_id(append.origin.topic_id)
         details.subscription_id = append.origin.subscription_id
     return details, int.from_bytes(values["offset"])
+
+
+def _latest_header_set(record: Record) -> tuple[dict[str, bytes], list[bytes]]:
+    """Returns the last set's values by name without the prefix, and all its `history` lines."""
+    values: dict[str, bytes] = {}
+    history: list[bytes] = []
+    for header in record.headers:
+        if not header.name.startswith(LETTER_PREFIX):
+            continue
+        name = header.name.removeprefix(LETTER_PREFIX)
+        if name == "reason":  # A record that was given up again has a further set of headers.
+            values = {}
+            history = []
+        if name == "history":
+            history.append(header.value)
+        values[name] = header.value
+    return values, history
+
+
+def _source_topic_id(origin_id: str) -> str:
+    """Removes the suffix that `numbered_by` adds after a forced recovery."""
+    return origin_id.partition(" ")[0]
 
 
 def is_given_up(append: Append | None) -> bool:
@@ -90,7 +105,7 @@ def _routed_details(
     origin = history.origin
     details = pb.LetterDetails(
         topic=origin.topic,
-        topic_id=append.origin.topic_id.partition(" ")[0],
+        topic_id=_source_topic_id(append.origin.topic_id),
         partition=origin.partition,
         subscription=origin.subscription,
         subscription_id=append.origin.subscription_id,
@@ -201,7 +216,11 @@ class LetterRecognizer:
         return self._batch_has_origin
 
     def _is_earlier(self, record: Record, row: RecordRow, source: QueueAddress) -> bool:
-        """Accepts the letters that an upgrade or a restore has left without an origin."""
+        """Accepts the letters that an upgrade or a restore has left without an origin.
+
+        If the source queue still exists, it must match: a restored letter must be in one of its
+        dead-letter targets, and a letter of an earlier release must name it in the dedup id.
+        """
         catalog = self._catalog
         machine = self._local.store.machine
         if machine.origins.precedes_upgrade(machine.machine_version, row.base_offset):

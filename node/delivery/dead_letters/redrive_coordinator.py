@@ -55,11 +55,11 @@ AdmitRedrive = Callable[[str, bytes], None]
 
 @dataclass(slots=True)
 class _Progress:
-    """Counts the records `moved` in earlier partitions, and `here` in the current one."""
+    """Counts the records that an operation has moved, or would move in a dry run."""
 
     wanted: admin.RedriveRequest
-    moved: int = 0
-    here: int = 0
+    in_earlier_partitions: int = 0
+    in_partition: int = 0  # the current one
     stuck_records: int = 0  # dead letters that cannot be moved
     stuck: errors_pb2.Error | None = None  # the reason for the first of them
     status: str = ""
@@ -67,7 +67,16 @@ class _Progress:
 
     @property
     def count(self) -> int:
-        return self.moved + self.here
+        return self.in_earlier_partitions + self.in_partition
+
+    def add_step(self, answer: pb.RedriveStepResponse) -> None:
+        if self.wanted.dry_run:
+            self.in_partition += answer.count
+        else:
+            self.in_partition = answer.count
+        self.stuck_records += answer.stuck_records
+        if answer.HasField("stuck_error"):
+            self.stuck = self.stuck or answer.stuck_error
 
     def final_message(self) -> str:
         if self.stuck is not None:
@@ -94,115 +103,122 @@ class RedriveCoordinator:
 
     async def _watch(self) -> None:
         seen_version = 0
-        rows: list[Operation] = []
+        redrives: list[Operation] = []
         async for _ in every(_POLL_S):
             catalog = self.access.catalog
             if catalog.version != seen_version:
                 seen_version = catalog.version
                 running = catalog.running_operations()
-                rows = [row for row in running if row.kind == OperationKind.REDRIVE]
-            for row in rows:
-                topic = catalog.topic(row.owner)
-                if topic and self._is_mine(row, topic):
-                    self._redrives.start(row.operation_id, self._run, row, topic)
+                redrives = [
+                    operation for operation in running if operation.kind == OperationKind.REDRIVE
+                ]
+            for operation in redrives:
+                topic = catalog.topic(operation.owner)
+                if topic and self._is_mine(operation, topic):
+                    self._redrives.start(operation.operation_id, self._run, operation, topic)
 
-    def _is_mine(self, row: Operation, topic: Topic) -> bool:
+    def _is_mine(self, operation: Operation, topic: Topic) -> bool:
         """Returns whether the operation is still running, and this node coordinates it."""
-        current = self.access.catalog.operation(row.operation_id)
+        current = self.access.catalog.operation(operation.operation_id)
         is_running = current is not None and current.state == OperationState.RUNNING
         is_active = is_running and not self.access.catalog.is_passive(topic.number)
         return is_active and self.router.led_here(topic.group_ids[0]) is not None
 
-    async def _run(self, row: Operation, topic: Topic) -> None:
-        wanted = decode_arguments(row.arguments)
+    async def _run(self, operation: Operation, topic: Topic) -> None:
+        wanted = decode_arguments(operation.arguments)
         progress = _Progress(wanted)
         try:
             for partition, group_id in enumerate(topic.group_ids):
                 if selected_offsets(wanted, partition) == []:
                     continue
-                if not await self._drain(row, topic, group_id, progress):
+                if not await self._drain(operation, topic, group_id, progress):
                     return
-                progress.moved = progress.count
-                progress.here = 0
-            await self._end(row, progress, progress.final_message())
+                progress.in_earlier_partitions = progress.count
+                progress.in_partition = 0
+            await self._end(operation, progress, progress.final_message())
         except RequestRefused as refused:  # The controller has failed, so a leader starts over.
-            logger.info("redrive %s goes on later: %s", row.operation_id, refused)
+            logger.info("redrive %s goes on later: %s", operation.operation_id, refused)
 
     async def _drain(
-        self, row: Operation, topic: Topic, group_id: int, progress: _Progress
+        self, operation: Operation, topic: Topic, group_id: int, progress: _Progress
     ) -> bool:
         """Moves all matching letters of a partition. Returns False if this node must stop first."""
         loop = asyncio.get_running_loop()
         wanted = progress.wanted
         rate = wanted.records_per_s_max
-        partition_max = wanted.max_records - progress.moved
+        partition_max = wanted.max_records - progress.in_earlier_partitions
         position = 0
         failures = 0
         is_done = False
         redriver = self.redriver
         step = redriver.selective_step if wanted.HasField("selection") else redriver.step
-        while not is_done and (partition_max > progress.here or not wanted.max_records):
-            if not self._is_mine(row, topic):
+        while not is_done and (partition_max > progress.in_partition or not wanted.max_records):
+            if not self._is_mine(operation, topic):
                 return False
             present = self.access.catalog.topic(topic.number) or topic  # It may have been renamed.
             try:
-                self.admit(present.name, row.arguments)
+                self.admit(present.name, operation.arguments)
             except RequestRefused as refused:
                 progress.stuck = refused.error
                 text = f"the remaining dead letters stay where they are: {refused.error.message}"
-                await self._end(row, progress, text)
+                await self._end(operation, progress, text)
                 return False
             began_at = loop.time()
-            before = progress.here
+            before = progress.in_partition
             count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
             if wanted.max_records:
-                count = min(count, partition_max - progress.here)
+                count = min(count, partition_max - progress.in_partition)
+            # The counts of a real step are totals for the partition. A dry run logs nothing, so
+            # its counts cover only this step.
             request = pb.RedriveStepRequest(
-                operation=row.number,
-                wanted=row.arguments,
+                operation=operation.number,
+                wanted=operation.arguments,
                 from_offset=position,
-                count_max=count if wanted.dry_run else progress.here + count,
+                count_max=count if wanted.dry_run else progress.in_partition + count,
             )
             try:
                 answer = await self.router.ask(group_id, step, request, Deadline(_ASK_TIMEOUT_S))
             except RequestRefused as refused:
                 failures += 1
                 progress.status = f"waits: {refused}"
-                await self._report(row, progress)
+                await self._report(operation, progress)
                 await asyncio.sleep(retry_after_s(failures))
                 continue
             failures = 0
             progress.status = ""
             position = answer.next_offset
             is_done = answer.has_ended
-            progress.here = answer.count + (progress.here if wanted.dry_run else 0)
-            progress.stuck_records += answer.stuck_records
-            if answer.HasField("stuck_error"):
-                progress.stuck = progress.stuck or answer.stuck_error
-            await self._report(row, progress)
+            progress.add_step(answer)
+            await self._report(operation, progress)
             if rate and not wanted.dry_run:
-                moved = min(progress.here - before, count)  # It may include a predecessor's moves.
+                moved = min(
+                    progress.in_partition - before, count
+                )  # It may include a predecessor's moves.
                 await asyncio.sleep(moved / rate - (loop.time() - began_at))
         return True
 
-    async def _report(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
+    async def _report(
+        self, operation: Operation, progress: _Progress, *, is_last: bool = False
+    ) -> None:
         now = asyncio.get_running_loop().time()
         if is_last or now >= progress.reported_at + _REPORT_S:
             progress.reported_at = now
             is_complete = is_last and progress.stuck is None
             update = c.UpdateOperation(
-                operation_id=row.operation_id,
+                operation_id=operation.operation_id,
                 steps_done=progress.count,
-                steps_total=progress.count if is_complete else max(row.steps_total, progress.count),
+                steps_total=progress.count
+                if is_complete
+                else max(operation.steps_total, progress.count),
                 progress=progress.status[:200],
             )
             await self.access.command(lambda: update, c.Done, Deadline(_ASK_TIMEOUT_S))
 
-    async def _end(self, row: Operation, progress: _Progress, message: str) -> None:
+    async def _end(self, operation: Operation, progress: _Progress, message: str) -> None:
         """Finishes the operation, as failed if any letters are stuck, and records an event."""
-        await self._report(row, progress, is_last=True)
+        await self._report(operation, progress, is_last=True)
         finish = c.FinishOperation(
-            operation_id=row.operation_id,
+            operation_id=operation.operation_id,
             state=OperationState.SUCCEEDED if progress.stuck is None else OperationState.FAILED,
             reason="" if progress.stuck is None else reason_of(progress.stuck),
             message=message,
@@ -210,8 +226,8 @@ class RedriveCoordinator:
         await self.access.command(lambda: finish, c.Done, Deadline(_ASK_TIMEOUT_S))
         if progress.count and not progress.wanted.dry_run:
             verb = "discarded" if progress.wanted.discard else "moved"
-            detail = f"operation {row.operation_id} has {verb} them"
-            resource = topic_resource(row.owner_name)
+            detail = f"operation {operation.operation_id} has {verb} them"
+            resource = topic_resource(operation.owner_name)
             self.events.add(
                 StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
             )

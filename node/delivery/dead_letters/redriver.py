@@ -5,6 +5,9 @@ destination stores them for that subscription alone, and remembers the last numb
 removed here. Each thus arrives once under any leader, even if its operation is cancelled meanwhile.
 
 The original record is not leased again instead, because retention may have removed it.
+
+The coordinator (redrive_coordinator.py) requests one *step* at a time, which selects some letters
+and moves them. A letter is *stuck* if no destination can take it, and then stays where it is.
 """
 
 from __future__ import annotations
@@ -201,8 +204,10 @@ class Redriver:
             else:
                 known = local.store.machine.redrives.state_of(request.operation)
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
-            room = request.count_max - state.count
-            selection = await self._find(local, wanted, request.from_offset, state.end_offset, room)
+            count_left = request.count_max - state.count
+            selection = await self._find(
+                local, wanted, request.from_offset, state.end_offset, count_left
+            )
             if wanted.dry_run:
                 state.count = selection.count
             else:
@@ -227,7 +232,7 @@ class Redriver:
         selection: _Selection,
     ) -> Redriven:
         """Returns when the records have arrived, or `selection` has the reason why they stay."""
-        bits = sum(1 << (offset - offsets[0]) for offset in offsets)
+        bits = sum(1 << (offset - offsets[0]) for offset in offsets)  # bit 0 is the first offset
         state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
         if local.store.machine.redrives.departing is None:
             return state  # deleted
@@ -328,13 +333,11 @@ class Redriver:
             first = selection.next_offset
             stored = await fetcher.read(local.store.read, first, bytes_max=0, end_offset=end)
             for row, offset, body in _pending_records(stored, pending, first, end):
-                if (
-                    selection.count >= min(count_max, _STEP_RECORDS)
-                    or selection.size >= _STEP_BYTES
-                ):
+                is_full = selection.count >= min(count_max, _STEP_RECORDS)
+                if is_full or selection.size >= _STEP_BYTES:
                     return selection
                 selection.next_offset = offset + 1
-                if body is None:
+                if body is None:  # the end of a batch
                     continue
                 if selected is not None and _next_candidate(local, selected, offset, end) != offset:
                     continue

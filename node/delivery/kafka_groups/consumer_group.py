@@ -5,6 +5,11 @@ reports that it has. Only then does the next heartbeat of the new owner get the 
 
 A member therefore has three sets of partitions: `target` is what the assignor wants, `assigned` is
 what the member has been told, and `held` is what it may still be reading.
+`held` maps each topic and partition to the epoch at which the member acquired it. A member
+`is_revoking` while it holds more than it is assigned.
+
+A *static* member has an instance id, and keeps its partitions across a restart. A *classic* member
+uses the older JoinGroup protocol in this group.
 """
 
 from __future__ import annotations
@@ -55,6 +60,7 @@ class ConsumerGroupMachine(EpochGroup):
         super().__init__(record, now_ms)
 
     def assignor_name(self) -> str:
+        """Returns the assignor with the most votes. A tie goes to the first name."""
         named = sorted(name for name, votes in self._votes.items() if name and votes)
         return max(named, key=self._votes.__getitem__, default=DEFAULT_ASSIGNOR)
 
@@ -105,7 +111,7 @@ class ConsumerGroupMachine(EpochGroup):
             raise _stale(member, claim)
 
     def check_staging(self, claim: MemberClaim, now_ms: int) -> None:
-        if claim != MemberClaim():
+        if claim != MemberClaim():  # A producer need not name a member.
             self.check_commit(claim, now_ms)
 
     def check_partitions(self, claim: MemberClaim, names: Iterable[PartitionName]) -> None:
@@ -197,6 +203,8 @@ class ConsumerGroupMachine(EpochGroup):
         )
 
     def _find(self, request: GroupHeartbeat) -> EpochMember | None:
+        """Also lets a joining member replace the static one with its instance id, if that is
+        restarting or classic."""
         member = super()._find(request)
         if request.epoch != JOIN_EPOCH:
             if member is not None and member.is_classic:

@@ -3,6 +3,9 @@
 A change of the members, their subscriptions or their topics raises the group's epoch. The assignor
 then computes a target for that epoch, and each member moves to its target with its own heartbeats.
 No member waits for all the others.
+
+A member's *target* is the set of partitions that it should read. Its *profile* holds what its
+heartbeats have stated, such as its subscription. A topic's *shape* is what assignors know of it.
 """
 
 from __future__ import annotations
@@ -177,8 +180,19 @@ class EpochGroup(Machine):
                 self._raise_epoch()
             self.touch(member)
             return member
-        if (known.member_id, known.profile, known.topics) == (member_id, profile, topics):
-            return known
+        if (known.member_id, known.profile, known.topics) != (member_id, profile, topics):
+            self._change_member(known, member_id, profile, topics, room)
+        return known
+
+    def _change_member(
+        self,
+        known: EpochMember,
+        member_id: str,
+        profile: MemberProfile,
+        topics: tuple[str, ...],
+        room: int,
+    ) -> None:
+        """Updates a member, and raises the epoch if the assignor's inputs change."""
         old = known.profile
         peers = []
         if known.topics != topics and old.subscription == profile.subscription:
@@ -190,7 +204,7 @@ class EpochGroup(Machine):
         old_inputs = (old.names, old.regex, old.assignor, known.topics)
         if old_inputs != (profile.names, profile.regex, profile.assignor, topics):
             self._raise_epoch()
-        if known.member_id != member_id:
+        if known.member_id != member_id:  # A static member has restarted under a new id.
             self.members[member_id] = self.members.pop(known.member_id)
             known.member_id = member_id
             known.epoch = JOIN_EPOCH
@@ -201,7 +215,6 @@ class EpochGroup(Machine):
                 member.profile = profile
             self._count(member)
         self.touch(known)
-        return known
 
     def observe(self, version: int, shape_of: ShapeOf) -> None:
         """Raises the epoch if a subscribed topic has appeared, grown or gone by this catalog

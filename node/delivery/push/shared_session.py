@@ -3,6 +3,9 @@
 A record is *buffered* when it arrives, *delivered* when a consumer takes it, and *unsent* from its
 settlement until that goes to the leader. Its receipt is a pair of a HeldLease and its offset.
 ReplicatedSource decides when each step happens.
+
+The *window* is how many records the leaders may lease to the session. holdings.py has the state of
+each partition, and explains how it is *paused* until its leader is *quiet*.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ class SharedSession:
         self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
         self._has_room = asyncio.Event()
         self._waiting_time = WaitingTime()
+        # The deliveries that were buffered since the last `note_waiting`.
         self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
         # This has the loop time and the error of each partition, until its next delivery.
         self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
@@ -183,9 +187,11 @@ class SharedSession:
         """
         window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
         if window != self._window:
-            self._may_have_surplus |= window < self._window
-            if 0 < self._window - window <= self.unsent:
-                self.session.credit.leaving += self._window - window
+            reduction = self._window - window
+            if reduction > 0:
+                self._may_have_surplus = True
+                if reduction <= self.unsent:
+                    self.session.credit.leaving += reduction
             self._window = window
             self.session.credit.set_window(window)
         if self.buffered_bytes <= BUFFER_BYTES_MAX:
@@ -206,7 +212,7 @@ class SharedSession:
                 self.session.settlements.settle_directly(
                     holdings.partition, request, answered, may_defer=may_defer
                 )
-                self.unsent += len(holdings.unsent)
+                self.unsent += len(holdings.unsent)  # those that the request has left behind
 
     def resume_quiet(self) -> None:
         """Resumes the paused partitions from which no more records are on their way."""
@@ -224,7 +230,10 @@ class SharedSession:
     def tick(self) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
         for holdings in self.paused.values():
-            holdings.paused_ticks = (holdings.paused_ticks or 0) + 1 if holdings.awaits_quiet else 0
+            if holdings.awaits_quiet:
+                holdings.paused_ticks = (holdings.paused_ticks or 0) + 1
+            else:
+                holdings.paused_ticks = 0
         return self._waiting_time.tick(len(self.buffer))
 
     def settlements(self) -> list[tuple[PartitionHoldings, int]]:
@@ -245,7 +254,7 @@ class SharedSession:
             holdings.unsent.clear()
             while holdings.watchers:
                 _, _, on_lost = holdings.watchers.popleft()
-                if self.settings() is not None:
+                if self.settings() is not None:  # The queue still exists.
                     on_lost()
 
     def _holdings(self, partition: int) -> PartitionHoldings:
@@ -276,6 +285,7 @@ class SharedSession:
                 holdings.partition, request, answered, is_repeat=True
             )
             return
+        # A failure matters only if a caller watches for it, and the queue still exists.
         is_lost = bool(holdings.watchers) and self.settings() is not None
         if is_lost and refused is None:
             is_lost = any(outcome not in _SUCCESSES for outcome in plan.outcomes)
@@ -284,6 +294,7 @@ class SharedSession:
             self.changed()
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
+        """Queues the release of records that no consumer has seen, and pauses their partitions."""
         action = Disposition.RETURN
         for _, _, (lease, offset) in messages:
             holdings = lease.holdings

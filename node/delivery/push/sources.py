@@ -105,9 +105,12 @@ class ReplicatedSources:
         priority: int = 0,
         options: ConsumerOptions | None = None,
     ) -> MessageSource:
-        """Returns a source, on which the caller must call `attach` at once, or `take` if it has
-        given no options. A `take` finds nothing if the queue turns out to have message groups, for
-        which this method then returns another source."""
+        """Returns a source that the caller must use at once.
+
+        A consumer passes `options` and calls `attach`. A poll passes none and calls `take`. That
+        finds nothing if the queue turns out to have message groups, and the next call of this
+        method then returns another source.
+        """
         settings = self.settings_of(queue.subscription_id)
         is_single_active = settings is not None and settings.single_active_consumer
         priority = max(0, min(priority, PRIORITY_MAX))
@@ -144,6 +147,17 @@ class ReplicatedSources:
             for source in self._sources.get(subscription_id, {}).get(kind, []):
                 if not is_private or source.is_idle:
                     return source
+        return self._start_source(queue, count_ready, kind, is_private=is_private)
+
+    def _start_source(
+        self,
+        queue: QueueIdentity,
+        count_ready: Callable[[], Awaitable[int]],
+        kind: _Kind,
+        *,
+        is_private: bool,
+    ) -> ReplicatedSource:
+        subscription_id = queue.subscription_id
         names = pb.AckRequest(
             topic=queue.topic,
             topic_id=queue.topic_id,
@@ -215,7 +229,7 @@ class ReplicatedSources:
                 finally:
                     source.use_session(None)
         except RequestRefused as refused:
-            if shared is None:
+            if shared is None:  # The session was never opened.
                 return None if refused.error.retriable else refused
             logger.info("the shared session of %s has ended: %s", request.topic, refused)
             if refused.reason == "READ_ONLY":
@@ -232,10 +246,10 @@ class ReplicatedSources:
         self, source: ReplicatedSource, kind: _Kind
     ) -> AsyncIterator[pb.ConsumeRequest]:
         """Yields the session's only request: a close after one idle interval."""
-        uses = -1
-        while not (source.is_idle and source.uses == uses):
+        uses_before_wait = -1
+        while not (source.is_idle and source.uses == uses_before_wait):
             await wait_until(lambda: not source.roster.count, source.roster.left)
-            uses = source.uses
+            uses_before_wait = source.uses
             await asyncio.sleep(_IDLE_S)
         closed = RequestRefused("SESSION_EXPIRED", "the session is closed")
         self._retire(source, kind, closed)

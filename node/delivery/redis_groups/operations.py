@@ -4,6 +4,9 @@ A group is a queue subscription, and a step is one operation on it. Steps go thr
 `proposer`). A read carries a window, which lists the entries that it may deliver. The state machine
 postpones a read whose window is outdated, and the leader then plans it again. A result has only ids
 and offsets, so the leader adds the records, called bodies.
+
+A caller on this node may register an EarlyRead, which encodes the expected reply while the step is
+being committed. A *confined* caller has no right on the topic beyond the subscription.
 """
 
 from __future__ import annotations
@@ -132,16 +135,13 @@ class RedisGroupLeader:
                 raise RequestRefused("BAD_REQUEST", f"{text} message group")
         else:
             raise LeaderNotReady("the next entries are not ready for delivery")
-        if result.limit:
-            value, what = _LIMITS[result.limit]
-            text = f"the group has {value} {what}"
-            raise RequestRefused("QUOTA", text, retriable=False, limit=(result.limit, value))
-        if result.is_late:
-            raise RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
+        if result.limit or result.is_late:
+            raise _refusal_of(result)
         response = pb.StepResponse()
         response.result.CopyFrom(result)
         if step.kind in _READS and not step.just_id:
             offsets = result.entries.offsets[:]
+            # The size of the window may have cut the read short.
             if step.kind == _Step.KIND_READ_NEW and WINDOW_BATCHES <= len(offsets) < step.count:
                 readable, _ = count_readable(leader)
                 response.has_more = readable > 0
@@ -248,6 +248,15 @@ class RedisGroupLeader:
             step.id.CopyFrom(id_message(index.visible_last_id(store)))
         step.position = min(index.offset_after(store, id_of(step.id)), store.machine.stable_offset)
         return step
+
+
+def _refusal_of(result: pb.StepResult) -> RequestRefused:
+    """Returns the error for a step that has hit a limit or was late."""
+    if result.limit:
+        value, what = _LIMITS[result.limit]
+        text = f"the group has {value} {what}"
+        return RequestRefused("QUOTA", text, retriable=False, limit=(result.limit, value))
+    return RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
 
 
 async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:

@@ -3,6 +3,9 @@
 A step is one operation on a Redis consumer group. Blocked readers of the same group form a
 `WaitQueue`, which makes one call to the leader for all of them. A `ReplyRoom` reserves memory
 before a large reply is loaded.
+
+The ids of entries, which Redis writes as `ms-seq`, travel in the parallel lists `ms` and `seq`.
+`len(entries.ms)` is therefore the number of entries.
 """
 
 from __future__ import annotations
@@ -123,13 +126,23 @@ class RedisGroupService:
             return await self._search(group, step, part_size, room)
         if len(step.entries.ms) <= part_size:
             return await self._step(group, step, room, is_confined)
+        return await self._step_in_parts(group, step, part_size, room, is_confined)
+
+    async def _step_in_parts(
+        self,
+        group: Group,
+        step: pb.GroupStep,
+        part_size: int,
+        room: ReplyRoom | None,
+        is_confined: bool,
+    ) -> StepReply:
+        """Runs a step for `part_size` of its ids at a time, until the reply is full."""
         whole = StepReply(pb.StepResult())
         part = pb.GroupStep()
         part.CopyFrom(step)
         for first in range(0, len(step.entries.ms), part_size):
-            ms, seq = (
-                ids[first : first + part_size] for ids in (step.entries.ms, step.entries.seq)
-            )
+            ms = step.entries.ms[first : first + part_size]
+            seq = step.entries.seq[first : first + part_size]
             part.entries.CopyFrom(pb.EntryColumns(ms=ms, seq=seq))
             try:
                 whole = _joined(whole, await self._step(group, part, room, is_confined))
@@ -196,7 +209,7 @@ class RedisGroupService:
         request.step.CopyFrom(step)
         request.step.caller = self._caller
         request.step.sequence = sequence
-        request.step.floor = next(iter(awaited))
+        request.step.floor = next(iter(awaited))  # No lower sequence will be sent again.
         early = None if encode is None else EarlyRead(encode)
         early_reads = self._operations.early_reads
         if early is not None:
@@ -216,7 +229,8 @@ class RedisGroupService:
         done = answer.bodies.done
         size = pages[0].ByteSize()
         if room is not None and not room.has_room and size > UNRESERVED_PAGE_BYTES_MAX:
-            # Any number of commands may be waiting, and a part keeps its whole message in memory.
+            # Drop the records while waiting for memory, and fetch them again below. The result is
+            # copied, because a field of a protobuf message keeps the whole message alive.
             result = deepcopy(result)
             pages = []
             done = 0

@@ -3,6 +3,10 @@
 One Read (node/log/read/) supplies them. It restarts from the offsets kept here whenever the
 consumer gains, loses or pauses a partition.
 
+The *window* limits the records and bytes that are sent and not committed. A sent record is *held*
+until the consumer requests its commit, and then *unstored* until the partition has stored that.
+A partition with a whole window of unstored records waits, and is *late* if that takes too long.
+
 A record leaves the window when its commit is requested, not when that is stored. Otherwise a
 partition without a leader would occupy the window that the others need.
 """
@@ -157,7 +161,7 @@ class StreamFeed:
     def set_window(self, window_records: int, window_bytes: int) -> None:
         self.window_records = window_records
         self.window_bytes = window_bytes or self.window_bytes
-        self._free(0, 0)
+        self._free(0, 0)  # wakes the tasks that wait for room
 
     def _free(self, records: int, size: int) -> None:
         self._held_records -= records
@@ -203,7 +207,7 @@ class StreamFeed:
         if not partitions:
             return
         await self.stream.until_deliveries_drain()
-        while self._fitting(1, 0) <= 0:  # Records read now would only wait in memory.
+        while self._fitting(records=1, size=0) <= 0:  # Records read now would only wait in memory.
             await self._freed.wait()
         loop = asyncio.get_running_loop()
         try:
@@ -314,16 +318,16 @@ class StreamFeed:
     async def _until_fitting(self, records: int, size: int) -> int:
         """Waits until at least one of these records may be sent, and returns how many."""
         loop = asyncio.get_running_loop()
-        fill_at: float | None = None
+        cut_at: float | None = None
         while (fitting := self._fitting(records, size)) < records:
             if fitting > 0:
-                fill_at = fill_at or loop.time() + _FILL_S
-                if not self._held_records or loop.time() >= fill_at:
+                cut_at = cut_at or loop.time() + _FILL_S
+                if not self._held_records or loop.time() >= cut_at:
                     return fitting
             else:
-                fill_at = None  # The consumer has reduced its window.
+                cut_at = None  # The consumer has reduced its window.
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(fill_at):
+                async with asyncio.timeout_at(cut_at):
                     await self._freed.wait()
         return records
 

@@ -9,6 +9,9 @@ coordinator learns from the consumers what they own.
 
 A partition's `generation` rises with each change of its owner, and the owner's `stream` each time
 that the same session takes it again. Both fence outdated requests.
+
+A session calls `share` on the coordinator to learn which partitions it should own. On the leaders
+of those it calls `take` to become the owner, `keep` as a heartbeat, and `give_back` to resign.
 """
 
 from __future__ import annotations
@@ -60,21 +63,9 @@ class PartitionOwners:
         self._shrinking: dict[_GroupKey, None] = {}  # Members of these have left or timed out.
         self._kicked: dict[tuple[int, str], str] = {}  # messages by group and session id
         self.share = router.offer("partition.share", self._share, relays=True)
-        self.take = router.offer(
-            "partition.take",
-            self._take,
-            relays=True,
-        )
-        self.give_back = router.offer(
-            "partition.give_back",
-            self._give_back,
-            relays=True,
-        )
-        self.keep = router.offer(
-            "partition.keep",
-            self._keep,
-            relays=True,
-        )
+        self.take = router.offer("partition.take", self._take, relays=True)
+        self.give_back = router.offer("partition.give_back", self._give_back, relays=True)
+        self.keep = router.offer("partition.keep", self._keep, relays=True)
         timeouts.updaters.append(self._follow_changes)
 
     # --- assignment ------------------------------------------------------------------------------
@@ -106,7 +97,8 @@ class PartitionOwners:
     async def _take(
         self, local: LocalReplica, request: own.TakePartitionRequest
     ) -> own.TakePartitionResponse:
-        """Makes the session the owner. An empty response means that it cannot be that now."""
+        """Makes the session the owner, or returns an empty response if it cannot own the partition
+        now. A session that `is_coming_back` only resumes a partition that it still owns."""
         if not request.is_coming_back:
             await self._router.ensure_machine_version(local, features.STREAM_OWNERS)
             if await self._awaits_older_partitions(local, request.subscription_id):

@@ -4,6 +4,9 @@ The event loop runs during the scan, so a state may be slightly outdated. Each r
 
 Below the queue's cursor, each unsettled record is in a row, whose type gives its state. Bit n of a
 row stands for the offset `base_offset + n`. Records from the cursor on have no row yet.
+
+`browse` repeats three steps: it finds the next unsettled record, reads the batch that holds it, and
+lists the offsets from `begin` to before `end` in that batch.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from node.base.records.batches import records_of
 from node.base.rpc.call import Deadline
 from node.base.work.runners import WorkPace
 from node.delivery.queue.coverage import PacedFilter
-from node.delivery.redis_groups import views as named
+from node.delivery.redis_groups import views as redis_views
 from node.log.redis_streams.index import shown_id
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
@@ -44,7 +47,7 @@ _ROWS_AT_ONCE = 10_000
 _NEVER_LEASED = Waiting(0, 0, History(), 0)
 
 
-class _Place(NamedTuple):
+class _RowStart(NamedTuple):
     """A row of the queue, and its first record from the position on."""
 
     offset: int
@@ -62,13 +65,13 @@ async def browse(
     store = local.store
     position = int(request.page_token)
     scanned = 0
-    size = 0
-    within = Deadline(_SCAN_S)
+    response_bytes = 0
+    deadline = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
     pace = WorkPace()
     fetcher = Fetcher()
     await pace.spend(compiling_us(request.selector))
-    while scanned < _SCANNED_RECORDS_MAX and within.left_s():
+    while scanned < _SCANNED_RECORDS_MAX and deadline.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
         begin = rows[0].offset if rows else max(position, cursor)
@@ -87,8 +90,8 @@ async def browse(
         if len(rows) == _RECORDS_AT_ONCE:  # Later records may be in rows that were left out.
             end = min(end, rows[-1].offset + 1)
         bodies = records_of(stored.batch)
-        held = _held(queue, cursor, rows, begin, end)
-        for offset in _without_compacted(local, held, begin, end):
+        unsettled = _unsettled_records(queue, cursor, rows, begin, end)
+        for offset in _without_compacted(local, unsettled, begin, end):
             body = bodies[offset - stored.row.base_offset]
             # The queue has yet to apply its filters from the cursor on. Redriven records skip them.
             if offset >= cursor and not columns.subscription_id and await filters.excludes(body):
@@ -96,13 +99,13 @@ async def browse(
             shown = pb.BrowsedRecord(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )
-            _set_state(shown, queue, *held[offset])
+            _set_state(shown, queue, *unsettled[offset])
             if await _is_wanted(request, selector, pace, shown, body):
                 shown.entry_id = shown_id(store, stored.row, offset)
                 response.records.append(shown)
-                size += shown.ByteSize()
-            is_full = len(response.records) == request.page_size or size > BYTES_MAX
-            if is_full or not within.left_s():
+                response_bytes += shown.ByteSize()
+            is_full = len(response.records) == request.page_size or response_bytes > BYTES_MAX
+            if is_full or not deadline.left_s():
                 response.next_page_token = str(offset + 1)
                 return response
         position = end
@@ -121,10 +124,10 @@ def _without_compacted(
     return [offset for offset in sorted(offsets) if not (removed >> (offset - begin)) & 1]
 
 
-async def _rows_from(queue: Queue, position: int) -> list[_Place]:
+async def _rows_from(queue: Queue, position: int) -> list[_RowStart]:
     """Returns up to _RECORDS_AT_ONCE rows that hold the next records, in order."""
-    pending = named.rows_from(queue, position, _RECORDS_AT_ONCE)
-    nearest = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
+    pending = redis_views.rows_from(queue, position, _RECORDS_AT_ONCE)
+    nearest = [_RowStart(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
     # All tables are copied at once, so that a row that moves between them is not missed.
     for rows in [iter(list(table.items())) for table in queue.tables]:
         while chunk := list(islice(rows, _ROWS_AT_ONCE)):
@@ -133,25 +136,25 @@ async def _rows_from(queue: Queue, position: int) -> list[_Place]:
                 if rest := row.bits >> skipped:
                     lowest_bit = (rest & -rest).bit_length() - 1
                     first = row.base_offset + skipped + lowest_bit
-                    nearest.append(_Place(first, row_id, row))
+                    nearest.append(_RowStart(first, row_id, row))
             nearest = nsmallest(_RECORDS_AT_ONCE, nearest)
             await asyncio.sleep(0)
     return nearest
 
 
-def _held(
-    queue: Queue, cursor: int, rows: list[_Place], begin: int, end: int
+def _unsettled_records(
+    queue: Queue, cursor: int, rows: list[_RowStart], begin: int, end: int
 ) -> dict[int, tuple[int, Row, str]]:
     """Returns the row id, row and holder of each unsettled record from `begin` to before `end`. The
     id is 0 for a record that has no row yet."""
     ahead = range(max(begin, cursor), end)
-    held: dict[int, tuple[int, Row, str]] = {
+    unsettled: dict[int, tuple[int, Row, str]] = {
         offset: (0, _NEVER_LEASED, "") for offset in ahead if offset not in queue.cancelled
     }
     for _, row_id, row, holder in rows:
         for first, last in runs(row.base_offset, within(row, begin, end - begin)):
-            held.update(dict.fromkeys(range(first, last + 1), (row_id, row, holder)))
-    return held
+            unsettled.update(dict.fromkeys(range(first, last + 1), (row_id, row, holder)))
+    return unsettled
 
 
 def _set_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, holder: str) -> None:

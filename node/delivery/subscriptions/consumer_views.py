@@ -1,7 +1,6 @@
 """Lists and ends the sessions and leases of one partition. Runs on its leader.
 
-The consumers and pending entries of a Redis group are shown as sessions and leases too. The module
-`named` provides these.
+The consumers and pending entries of a Redis group are shown as sessions and leases too.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from node.delivery.queue.leader.registry import view_queue
 from node.delivery.queue.leader.settle_calls import release_request
 from node.delivery.queue.session.fetcher import fetching_node
 from node.delivery.queue.session.pull import sessions_of
-from node.delivery.redis_groups import views as named
+from node.delivery.redis_groups import views as redis_views
 from node.delivery.redis_groups.service import Group, RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.partition.offset_bits import runs
@@ -81,24 +80,30 @@ class ConsumerViews:
         """Releases the leases on behalf of their consumers."""
         _, leader = self.find(local.group_id, request.subscription)
         queue = leader.queue
-        wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
+        lease_ids = dict.fromkeys(lease.lease_id for lease in request.leases)
         group = Group(local.group_id, request.subscription)
         redis_records = 0
-        if (consumer := named.consumer_of(queue, request.session_id)) is not None:
-            redis_records += await named.release(
+        if (consumer := redis_views.consumer_of(queue, request.session_id)) is not None:
+            redis_records += await redis_views.release(
                 self.groups, group, GroupStep(consumer=consumer.name)
             )
-        for lease_id in wanted:
-            entries = named.entries_of(queue, lease_id)
+        for lease_id in lease_ids:
+            entries = redis_views.entries_of(queue, lease_id)
             if entries.ms:
-                redis_records += await named.release(self.groups, group, GroupStep(entries=entries))
+                redis_records += await redis_views.release(
+                    self.groups, group, GroupStep(entries=entries)
+                )
         for number in _sessions_by_id(queue, request.session_id).values():
-            wanted.update(queue.leases_of[number])
-        counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
-        outcomes = await leader.settle(release_request(counts)) if counts else b""
-        results = zip(counts.values(), outcomes, strict=True)
-        leased = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
-        return pb.ReleaseLeasesResponse(released_records=redis_records + leased)
+            lease_ids.update(queue.leases_of[number])
+        records_by_lease = {
+            i: queue.leases[i].bits.bit_count() for i in lease_ids if i in queue.leases
+        }
+        outcomes = (
+            await leader.settle(release_request(records_by_lease)) if records_by_lease else b""
+        )
+        results = zip(records_by_lease.values(), outcomes, strict=True)
+        released = sum(count for count, outcome in results if outcome == SettlementOutcome.SETTLED)
+        return pb.ReleaseLeasesResponse(released_records=redis_records + released)
 
     async def _sessions(
         self, local: LocalReplica, request: pb.ListSessionsRequest
@@ -139,7 +144,7 @@ class ConsumerViews:
                 silent_ms=silent_ms,
                 session_timeout_ms=session.timeout_ms,
             )
-        return _page(chain(response.sessions, named.sessions(local, queue)), request)
+        return _page(chain(response.sessions, redis_views.sessions(local, queue)), request)
 
     async def _kick(self, local: LocalReplica, request: own.KickRequest) -> pb.KickSessionResponse:
         """Ends a session, or only finds it if the request has no message. Raises RequestRefused
@@ -152,7 +157,7 @@ class ConsumerViews:
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse()
         _, leader = self.find(local.group_id, request.subscription_id)
-        if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
+        if (consumer := redis_views.consumer_of(leader.queue, request.session_id)) is not None:
             return await self._kick_redis_consumer(local, leader.queue, request, consumer)
         sessions = _sessions_by_id(leader.queue, request.session_id)
         held = sum(leader.queue.held_by[number] for number in sessions.values())
@@ -176,7 +181,9 @@ class ConsumerViews:
         held = queue.group.pending.by_consumer.get(consumer.number, 0)
         if request.message:
             group = Group(local.group_id, request.subscription_id)
-            await named.release(self.groups, group, GroupStep(consumer=consumer.name, force=True))
+            await redis_views.release(
+                self.groups, group, GroupStep(consumer=consumer.name, force=True)
+            )
         return pb.KickSessionResponse(released_records=held)
 
 
@@ -206,14 +213,14 @@ def _leases(
             ],
             remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
         )
-    yield from named.leases(queue, local.partition, session_id, after)
+    yield from redis_views.leases(queue, local.partition, session_id, after)
 
 
 def _page(
-    found: Iterable[pb.SessionInfo], asked: pb.ListSessionsRequest
+    sessions: Iterable[pb.SessionInfo], request: pb.ListSessionsRequest
 ) -> pb.ListSessionsResponse:
-    later = (session for session in found if session.session_id > asked.page_token)
-    chosen = nsmallest(asked.page_size, later, key=lambda session: session.session_id)
+    later = (session for session in sessions if session.session_id > request.page_token)
+    chosen = nsmallest(request.page_size, later, key=lambda session: session.session_id)
     return pb.ListSessionsResponse(sessions=chosen)
 
 

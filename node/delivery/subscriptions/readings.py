@@ -116,14 +116,21 @@ def read_partition(
         if members:
             subscription.members = len(members)
             subscription.owners += tuple(member.member_id for member, _ in members)
-        latest: list[Row] = []
+        scanned: list[Row] = []
         if scans and queue is not None and subscription.progress.oldest_offset is not None:
-            latest += islice(reversed(queue.leases.values()), FAILING_ROWS_MAX)
-            latest += islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX)
-            failing = (held for held in latest if held.history.failed_attempts)
+            scanned = _newest_rows(queue)
+            failing = (held for held in scanned if held.history.failed_attempts)
             subscription.failing_records = sum(held.bits.bit_count() for held in failing)
-        yield READ_US * (1 + len(latest) // _ROWS_PER_STEP)
+        yield READ_US * (1 + len(scanned) // _ROWS_PER_STEP)
     return reading
+
+
+def _newest_rows(queue: Queue) -> list[Row]:
+    """Returns the sample of leased and waiting records in which failing ones are counted."""
+    return [
+        *islice(reversed(queue.leases.values()), FAILING_ROWS_MAX),
+        *islice(reversed(queue.waiting.values()), FAILING_ROWS_MAX),
+    ]
 
 
 def _read_subscription(
@@ -175,9 +182,13 @@ class InstanceReader:
         if not is_surveyed(catalog):
             busiest = dict.fromkeys((*_busiest_instances(self.router.led()), *self._latest))
             topics += (one for one in map(catalog.topic, busiest) if one and one.is_shared)
-        kept = {topic.group_ids[0] for topic in topics + self._backlogged if topic.is_shared}
+        monitored_ids = {
+            topic.group_ids[0] for topic in topics + self._backlogged if topic.is_shared
+        }
         self._known = {
-            group_id: cached for group_id, cached in self._known.items() if group_id in kept
+            group_id: cached
+            for group_id, cached in self._known.items()
+            if group_id in monitored_ids
         }
         return topics
 
@@ -230,6 +241,7 @@ class InstanceReader:
         self._known.pop(group_id, None)
 
     def _follow(self, change: ParkedChange) -> None:
+        """Notes that a parked instance has changed, and updates or drops its cached reading."""
         store = change.store
         self._latest[store.number] = None
         self._latest.move_to_end(store.number)
@@ -268,6 +280,7 @@ def _add_append(reading: PartitionReading, change: ParkedChange) -> bool:
 
 def _busiest_instances(replicas: Iterable[LocalReplica]) -> list[int]:
     """Returns the topic numbers of the instances that store the most records, or changed last."""
+    # Only an instance runs in a Raft group that is not its own.
     instances = [local for local in replicas if local.group is not local.raft]
     largest = nlargest(LOADED_SHOWN_MAX, instances, key=_span)
     latest = nlargest(

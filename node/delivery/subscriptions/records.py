@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cluster import features
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -47,38 +49,38 @@ class AdminRecords:
         """Reads one partition after another, for about BROWSE_S. Raises RequestRefused."""
         deadline = Deadline.of(call)
         size = page_size(request.page_size)
-        within = Deadline(BROWSE_S)
+        scan_deadline = Deadline(BROWSE_S)
         if request.HasField("start"):
             check_start("start", request.start)
         if request.selector:
             check_selector("selector", request.selector)
             await self._router.ensure_cluster_version(features.SELECTORS)
-        first, offset = place_of(request.page_token)
-        topic, row = await queue_subscription(self._access, request, deadline)
-        last = topic.partitions - 1
+        first_partition, offset = place_of(request.page_token)
+        topic, subscription = await queue_subscription(self._access, request, deadline)
+        last_partition = topic.partitions - 1
         if request.HasField("partition"):
             self._router.group_id(topic, request.partition)  # raises RequestRefused
-            first = max(first, request.partition)
-            last = request.partition
-        wanted = pb.BrowseRecordsRequest()
-        wanted.CopyFrom(request)
-        wanted.ClearField("start")
-        wanted.subscription = row.subscription_id
+            first_partition = max(first_partition, request.partition)
+            last_partition = request.partition
+        leader_request = pb.BrowseRecordsRequest()
+        leader_request.CopyFrom(request)
+        leader_request.ClearField("start")
+        leader_request.subscription = subscription.subscription_id
         response = pb.BrowseRecordsResponse()
-        for partition in range(first, last + 1):
-            wanted.page_size = size - len(response.records)
+        for partition in range(first_partition, last_partition + 1):
+            leader_request.page_size = size - len(response.records)
             if not offset and request.HasField("start"):
                 offset = await self._offset_of(request.start, topic, partition, deadline)
-            wanted.page_token = str(offset)
+            leader_request.page_token = str(offset)
             group_id = topic.group_ids[partition]
-            answer = await self._router.ask(group_id, self._browse, wanted, deadline)
+            answer = await self._router.ask(group_id, self._browse, leader_request, deadline)
             response.records.extend(answer.records)
             offset = int(answer.next_page_token or 0)
             if offset:
                 response.next_page_token = place_token(partition, offset)
                 break
             is_full = len(response.records) == size or response.ByteSize() > BYTES_MAX
-            if partition < last and (is_full or not within.left_s()):
+            if partition < last_partition and (is_full or not scan_deadline.left_s()):
                 response.next_page_token = place_token(partition + 1, 0)
                 break
         return response
@@ -105,6 +107,7 @@ class AdminRecords:
             )
         topic, row = await queue_subscription(self._access, request, deadline)
         by_partition: dict[int, pb.CancelRecordsRequest] = {}
+        # Any partition may have stored a dedup id.
         everywhere = range(topic.partitions) if request.dedup_ids else ()
         for partition in (*everywhere, *(record.partition for record in request.records)):
             self._router.group_id(topic, partition)  # raises RequestRefused
@@ -118,19 +121,7 @@ class AdminRecords:
             group_id = topic.group_ids[partition]
             return await self._router.ask(group_id, self._cancel, by_partition[partition], deadline)
 
-        by_place: dict[tuple[int, int], pb.CancelResult] = {}
-        by_id: dict[str, list[pb.CancelResult]] = {}
-        for answer in await ask_each(list(by_partition), ask):
-            for result in answer.results:
-                if result.dedup_id:
-                    by_id.setdefault(result.dedup_id, []).append(result)
-                else:
-                    by_place[result.partition, result.offset] = result
-        results = [by_place[record.partition, record.offset] for record in request.records]
-        for dedup_id in request.dedup_ids:
-            not_found = pb.CancelResult(dedup_id=dedup_id, outcome=SETTLEMENT_OUTCOME_NOT_FOUND)
-            results += by_id.get(dedup_id, [not_found])
-        return pb.CancelRecordsResponse(results=results)
+        return _in_request_order(request, await ask_each(list(by_partition), ask))
 
     # These run on a partition's leader. The field `subscription` holds the subscription's id.
 
@@ -175,3 +166,22 @@ class AdminRecords:
             for result in response.results:
                 result.outcome = outcomes[result.offset]  # type: ignore[assignment]
         return response
+
+
+def _in_request_order(
+    request: pb.CancelRecordsRequest, answers: Iterable[pb.CancelRecordsResponse]
+) -> pb.CancelRecordsResponse:
+    """Merges the answers of the partitions: first for `records`, and then for `dedup_ids`."""
+    by_offset: dict[tuple[int, int], pb.CancelResult] = {}
+    by_id: dict[str, list[pb.CancelResult]] = {}
+    for answer in answers:
+        for result in answer.results:
+            if result.dedup_id:
+                by_id.setdefault(result.dedup_id, []).append(result)
+            else:
+                by_offset[result.partition, result.offset] = result
+    results = [by_offset[record.partition, record.offset] for record in request.records]
+    for dedup_id in request.dedup_ids:
+        not_found = pb.CancelResult(dedup_id=dedup_id, outcome=SETTLEMENT_OUTCOME_NOT_FOUND)
+        results += by_id.get(dedup_id, [not_found])
+    return pb.CancelRecordsResponse(results=results)

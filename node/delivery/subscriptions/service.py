@@ -223,9 +223,14 @@ class AdminSubscriptions:
 
         # Added partitions wait for the older ones, which must therefore have moved back first.
         answers: dict[int, PartitionPosition | RequestRefused] = {}
-        ends = [topic.initial_partitions, *(growth.partitions for growth in topic.growths)]
-        for end in ends:
-            stage = [one for one in results if one.partition < end and one.partition not in answers]
+        partition_counts = [
+            topic.initial_partitions,
+            *(growth.partitions for growth in topic.growths),
+        ]
+        for count in partition_counts:
+            stage = [
+                one for one in results if one.partition < count and one.partition not in answers
+            ]
             moved = await ask_all(stage, ask)
             answers.update(zip((one.partition for one in stage), moved, strict=True))
         positions = _moved(row, [answers[result.partition] for result in results])
@@ -265,10 +270,9 @@ class AdminSubscriptions:
         partitions = []
         for partition, answer in zip(chosen, answers, strict=True):
             if isinstance(answer, RequestRefused) and request.accept_stale:
-                local = self.router.local(topic.group_ids[partition])
-                known_id = id_in(local.store.machine, row) if local else ""
-                if local and local.store.machine.queues.get(known_id):
-                    answer = progress_of(local, known_id)
+                stale = self._local_progress(topic.group_ids[partition], row)
+                if stale is not None:
+                    answer = stale
             if isinstance(answer, RequestRefused):
                 answer = pb.SubscriptionPartition(partition=partition, error=answer.error)
             elif partition in owners:
@@ -279,6 +283,14 @@ class AdminSubscriptions:
             partitions=partitions,
             account=total_account(partitions),
         )
+
+    def _local_progress(self, group_id: int, row: Subscription) -> pb.SubscriptionPartition | None:
+        """Describes a queue from this node's replica, if it has one. That may lag its leader."""
+        local = self.router.local(group_id)
+        if not local:
+            return None
+        known_id = id_in(local.store.machine, row)
+        return progress_of(local, known_id) if local.store.machine.queues.get(known_id) else None
 
 
 def _seek_queries(request: pb.SeekRequest, topic: Topic) -> list[pb.OffsetQuery]:

@@ -56,7 +56,12 @@ class SubscriptionViews:
     async def _begin(
         self, local: LocalReplica, request: pb.CreateSubscriptionRequest
     ) -> pb.SubscriptionPartition:
-        """Sets the first position, unless the partition already has one."""
+        """Sets the first position, unless the partition already has one.
+
+        A partition that was added after the subscription ignores `start`, and begins at its first
+        record. It also continues the older partitions' use by a Kafka group or by an exclusive
+        consumer.
+        """
         await local.group.read_index()
         machine = local.store.machine
         subscription_id = stored_id(self._router.catalog, local, request.name)
@@ -65,15 +70,19 @@ class SubscriptionViews:
         position = _start_offset(local, request.start)
         catalog = self._router.catalog
         topic = catalog.topic(local.topic)
-        row = catalog.subscription_by_id(subscription_id)
-        mark = None
-        exclusive = OpenConsumer()
-        if topic is not None and row is not None and topic.was_added_after(local.partition, row):
+        subscription = catalog.subscription_by_id(subscription_id)
+        group_mark = None
+        exclusive = OpenConsumer()  # empty unless a session has exclusive use
+        if (
+            topic is not None
+            and subscription is not None
+            and topic.was_added_after(local.partition, subscription)
+        ):
             position = machine.first_offset
-            if using_group(catalog, topic, row) is not None:
+            if using_group(catalog, topic, subscription) is not None:
                 # The group has committed nothing here, and this mark never replaces a commit.
                 await self._router.ensure_machine_version(local, features.GROUPS)
-                mark = commands.GroupMark(0, 0, NO_OFFSET)
+                group_mark = commands.GroupMark(0, 0, NO_OFFSET)
             elif request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
                 exclusive = await self._inherited_use(local, topic, subscription_id)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
@@ -93,7 +102,7 @@ class SubscriptionViews:
             await propose(local, open_queue)
         else:
             await self._router.ensure_machine_version(local, accounts_version(catalog))
-            await _commit(local, subscription_id, position, mark=mark)
+            await _commit(local, subscription_id, position, mark=group_mark)
         return progress_of(local, subscription_id)
 
     async def _inherited_use(
@@ -121,6 +130,7 @@ class SubscriptionViews:
     async def _exclusive_here(
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> OpenConsumer:
+        """Returns the session with exclusive use of the queue, or an empty message."""
         _, leader = self._find(local.group_id, request.name)
         number = leader.queue.session_numbers.get(leader.consumers.presence.exclusive_session_id)
         if number is None:

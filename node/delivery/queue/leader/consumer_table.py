@@ -3,6 +3,10 @@
 A consumer is *pooled* if its node directs credit by supply reports. The others, such as pulls, are
 told one by one whether the queue has a backlog. A consumer that *takes over* is an exclusive
 consumer of ActiveMQ: the oldest one receives all records, and the others are on standby.
+
+A *turn* is the queue's part of one log entry. A *pull* is a single request for records, and its
+session is recognized by having no timeout. A consumer's `number` is that of its session, or 0 until
+it is bound to one. A *suspect* is a record that may have crashed a consumer.
 """
 
 from __future__ import annotations
@@ -52,9 +56,9 @@ class ConsumerTable:
         self._groups: dict[tuple[ReceiveLimits, bool], _BacklogGroup] = {}
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
-        self._pulls_added = 0
-        self._withdrawals = queue.withdrawals
-        self._volunteers: dict[AttachedConsumer, None] = {}
+        self._pulls_added = 0  # since `_index_pulls` last dropped the ended ones
+        self._withdrawals = queue.withdrawals  # the queue's counter at the last full sync
+        self._volunteers: dict[AttachedConsumer, None] = {}  # those that ask for a suspect
         opening = partial(_opening_streams, self.opening)
         self.presence = ConsumerPresence(queue, self._by_id.__contains__, opening)
         self._index_pulls()
@@ -116,7 +120,8 @@ class ConsumerTable:
             self._add_pull(session_id)
 
     def _add_pull(self, session_id: str) -> None:
-        if caller := session_id[: session_id.find("/") + 1]:
+        caller = session_id[: session_id.find("/") + 1]  # empty without a slash
+        if caller:
             self._pulls.setdefault(caller, {})[session_id] = None
 
     def remove(self, consumer: AttachedConsumer) -> None:

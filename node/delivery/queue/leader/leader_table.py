@@ -1,5 +1,7 @@
 """Keeps a QueueLeader for each queue of a partition, on behalf of its dispatcher.
 
+A *turn* is a queue's part of one log entry, in which it leases and settles records.
+
 A queue is *busy* from the moment at which it asks for a turn until a turn finds it unused, and
 *idle* otherwise. The dispatcher follows busy queues after every applied entry. Idle ones are only
 polled here, a few at each of the registry's periodic ticks, so that thousands of them do not slow
@@ -75,6 +77,7 @@ class LeaderTable:
         if queues.changes == self._complete_changes:
             return
         budget = self.reader.budget
+        # No queue was added or removed since `_add_missing` ran out of budget, and it still would.
         if queues.changes == self._synced_changes and self.is_adding and budget.is_exhausted:
             budget.defer(self.resume)
             return
@@ -129,8 +132,9 @@ class LeaderTable:
             defer=partial(self.defer_turn, queue.number),
         )
         self._configure(queue.number, settings)
-        if below := self.node.interruptions.sessions_below(self.local.group_id, queue):
-            leader.close_interrupted(below)
+        interrupted_below = self.node.interruptions.sessions_below(self.local.group_id, queue)
+        if interrupted_below:
+            leader.close_interrupted(interrupted_below)
 
     def follow_settings(self) -> None:
         """Gives a turn to each queue whose settings have changed, even if it is idle."""

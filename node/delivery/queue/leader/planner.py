@@ -4,6 +4,10 @@ The scheduler only computes a plan. This module copies it into the turn, the que
 next log entry, and acts on what the plan asks for: it fetches offloaded records, starts repairs,
 recalls what is leased ahead, and requests further turns. settle_calls.py describes the flat
 columns of a SettlementBatch.
+
+*Credit* is how many records a consumer may still be leased, and *supply* is the records that wait
+only for credit. A *hold* stops an added partition until the older ones are consumed. A *miss* is a
+read of offloaded records that are not cached. A *suspect* may have crashed a consumer.
 """
 
 from __future__ import annotations
@@ -115,10 +119,8 @@ class LeasePlanner(LeaderPart):
             self._wake()
         selector = self._consumers.selector
         awaits_priority = selector.priority_min > 0 and self.has_records
-        if (
-            self._supply.measure_stall(elapsed_ms, is_holding_back=awaits_priority)
-            >= PRIORITY_WAIT_MS
-        ):
+        stalled_ms = self._supply.measure_stall(elapsed_ms, is_holding_back=awaits_priority)
+        if stalled_ms >= PRIORITY_WAIT_MS:
             selector.lower_priority_min()
             self._wake()
         return is_held or awaits_priority
@@ -197,7 +199,7 @@ class LeasePlanner(LeaderPart):
         self._consumers.renew_credit(index, batch.renewals)
         returning: Sequence[int] = ()
         if requeues and self._scheduler.groups.are_seen:
-            returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)
+            returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)  # lease ids
         if self._scheduler.requeue_grace.records:
             self._scheduler.requeue_grace.expire(now.wall_time_ms)
         with self._new_pulls(settings):

@@ -105,7 +105,8 @@ class LeaseReserves(LeaderPart):
         assert reserve is not None
         if not reserve.pipeline.note_ack(len(reserve.replaced), self._loop.time()):
             return False
-        is_running_low = 4 * len(reserve.leases) < reserve.size and not reserve.proposed
+        is_below_quarter = 4 * len(reserve.leases) < reserve.size
+        is_running_low = is_below_quarter and not reserve.proposed
         if is_running_low and self._scheduler.supply.records:
             return False
         if self._linger_timer.pending is None:
@@ -226,7 +227,9 @@ class LeaseReserves(LeaderPart):
 
     def make_way_for(self, returned: Sequence[int]) -> None:
         """Gives back the reserves that would overtake the released records of this column."""
-        for lease_id, has_failed in zip(returned[::5], returned[3::5], strict=True):
+        lease_ids = returned[::5]
+        failure_flags = returned[3::5]
+        for lease_id, has_failed in zip(lease_ids, failure_flags, strict=True):
             lease = None if has_failed else self._queue.leases.get(lease_id)
             if lease is not None:
                 self.give_back(lease.session)
@@ -264,7 +267,8 @@ class LeaseReserves(LeaderPart):
         for reserve in self._releasing:
             for lease_id, _ in reserve.leases:
                 if (lease := self._queue.leases.get(lease_id)) is not None:
-                    returned += (lease_id, lease.base_offset + first_bit(lease.bits), 1, 0, 0)
+                    offset = lease.base_offset + first_bit(lease.bits)
+                    returned += (lease_id, offset, 1, 0, 0)  # one record, no failure, no delay
         if not returned:
             return None
         return pb.SettleRequest(returned=returned, undelivered=range(len(returned) // 5))

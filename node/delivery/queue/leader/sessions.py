@@ -3,7 +3,8 @@
 A session is replicated, and has both an id and a number in its partition. A consumer is this
 leader's connection to the session's client, and is *bound* once it has that number. Sessions are
 opened and closed by turns, the queue's parts of log entries. A session without a timeout belongs to
-a pull.
+a pull. A *shared* session serves several clients of a protocol adapter, and its *presence* states
+how many there are and whether one is exclusive.
 """
 
 from __future__ import annotations
@@ -195,6 +196,7 @@ class QueueSessions(LeaderPart):
             )
         self._opened = {session.session_id: None for session in turn.opened}
         if closing:
+            # The column is flat: each session's number is followed by its SessionEnd.
             turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
             turn.is_only_partition = is_only_partition(self._store)
         if turn.expired:
@@ -271,7 +273,7 @@ class QueueSessions(LeaderPart):
         """Binds the consumer to its session, if that is open, and resends the leases it missed."""
         number = self._queue.session_numbers.get(consumer.session.session_id)
         if number is None:
-            if consumer.request.last_lease_id:
+            if consumer.request.last_lease_id:  # It has had leases, so its session existed.
                 self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
             return
         self.closings.timeouts.record_heartbeat(number)
@@ -338,6 +340,7 @@ class SessionClosings(LeaderPart):
             self.timeouts.follow_sessions(self._expire)
 
     def _expire(self, number: int) -> None:
+        """Ends a silent session. That of a pull stays for as long as it has leases."""
         session = self._queue.sessions.get(number)
         if session is None or (not session.timeout_ms and self._queue.leases_of[number]):
             return

@@ -29,6 +29,12 @@ _JITTER_PERCENT = 20  # Records that failed together are not all retried togethe
 _ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
 _COLUMNS = 4  # settled, returned, given up and extended, as in `SettleCall.counts`
 _RETURNED_COLUMN = 1
+# An entry of `returned` is a lease id, a first offset, a count, a failure flag and a delay.
+_RETURNED_WIDTH = 5
+_FAILED_FIELD = 3
+_DELAY_FIELD = 4
+_EXTENDED_WIDTH = 2  # a lease id and a duration
+_EXTENDED_RANGE_WIDTH = 3
 
 LINGER_S = 0.002
 _BUSY_S = 0.05  # a session that acknowledged this recently will probably do so again soon
@@ -86,7 +92,7 @@ class QueueSettlements(LeaderPart):
         batch = SettlementBatch.of(self._in_flight)
         if own is not None:
             batch.add(own)
-        self._own_releases = 0 if own is None else len(own.returned) // 5
+        self._own_releases = 0 if own is None else len(own.returned) // _RETURNED_WIDTH
         if batch.returned:
             self._set_due_times(batch, now, settings)
         if batch.extended and settings.ack_timeout_ms:
@@ -117,14 +123,15 @@ class QueueSettlements(LeaderPart):
                 if not leases.isdisjoint(named):
                     break
                 leases |= named
-            settlements += sum(call.counts) + len(call.request.extended_ranges) // 3
+            settlements += sum(call.counts)
+            settlements += len(call.request.extended_ranges) // _EXTENDED_RANGE_WIDTH
             count += 1
         return count
 
     def _shorten_extensions(self, extended: list[int], now: Stamp, settings: QueueSettings) -> None:
         """Lets a lease last until the acknowledgement timeout, instead of refusing to extend it."""
-        for at in range(0, len(extended), 2):
-            lease_id, lease_ms = extended[at : at + 2]
+        for at in range(0, len(extended), _EXTENDED_WIDTH):
+            lease_id, lease_ms = extended[at : at + _EXTENDED_WIDTH]
             if (lease := self._queue.leases.get(lease_id)) is not None:
                 held_ms = now.wall_time_ms - (lease.history.delivered_at_ms or now.wall_time_ms)
                 left_ms = settings.ack_timeout_ms - held_ms
@@ -136,12 +143,13 @@ class QueueSettlements(LeaderPart):
         a delay gets the backoff of the subscription."""
         returned = batch.returned
         releases_fail = settings.delays_every_retry and settings.count_every_delivery
+        # Even then, these entries do not count as failures.
         spared = {*batch.undelivered, *batch.interrupted} if releases_fail else set()
-        for at in range(0, len(returned), 5):
+        for at in range(0, len(returned), _RETURNED_WIDTH):
             lease_id = returned[at]
-            has_failed = returned[at + 3]
-            delay = returned[at + 4]
-            if releases_fail and at // 5 not in spared:
+            has_failed = returned[at + _FAILED_FIELD]
+            delay = returned[at + _DELAY_FIELD]
+            if releases_fail and at // _RETURNED_WIDTH not in spared:
                 has_failed = True
             delay_ms = delay - 1  # A request adds 1, so that 0 can ask for the backoff.
             if not delay:
@@ -150,7 +158,7 @@ class QueueSettlements(LeaderPart):
                 delay_ms -= delay_ms * self._random.randrange(0, _JITTER_PERCENT + 1) // 100
             step_ms = max(1, delay_ms // _ROUNDING_DIVISOR)
             due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms  # rounded up
-            returned[at + 4] = due_at_ms if delay_ms else 0
+            returned[at + _DELAY_FIELD] = due_at_ms if delay_ms else 0
 
     def add_to(
         self, turn: QueueTurn, settings: QueueSettings, batch: SettlementBatch, *, requeues: bool
@@ -197,7 +205,7 @@ class QueueSettlements(LeaderPart):
                         call.outcomes += outcomes[at : at + count]
                         at += count
                 if column == _RETURNED_COLUMN:
-                    at += self._own_releases
+                    at += self._own_releases  # No caller waits for their outcomes.
         for call in calls:
             if not call.result.done():
                 call.result.set_result(bytes(call.outcomes))

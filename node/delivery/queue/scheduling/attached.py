@@ -21,9 +21,10 @@ from node.log.read.request import ReceiveLimits
 from node.partition.queues.rows import Lease
 from node.v1 import consume_pb2 as pb
 
-_MORE_COMES = pb.BACKLOG_STATE_UNSPECIFIED
-_IDLE = pb.BACKLOG_STATE_IDLE
-_STARVED = pb.BACKLOG_STATE_STARVED
+# These tell the serving node whether further records wait for the consumer.
+_MORE_COMES = pb.BACKLOG_STATE_UNSPECIFIED  # Some may, and it has credit for them.
+_IDLE = pb.BACKLOG_STATE_IDLE  # None do.
+_STARVED = pb.BACKLOG_STATE_STARVED  # Some do, but it has no credit.
 
 # A consumer gets no further lease while this many wait for its link.
 _UNSENT_MAX = 64
@@ -159,8 +160,9 @@ class AttachedConsumer(ConsumerProfile):
 
     @property
     def is_active(self) -> bool:
-        is_draining = self._state.isolation > self.isolation.confirmed
-        return self.phase is SERVED and not (is_draining or self._state.has_groups)
+        """Whether it may be leased records. `begin_isolation` and `note_groups` suspend that."""
+        awaits_confirmation = self._state.isolation > self.isolation.confirmed
+        return self.phase is SERVED and not (awaits_confirmation or self._state.has_groups)
 
     @property
     def is_congested(self) -> bool:

@@ -66,6 +66,7 @@ class BacklogIndex:
         self.delay = DelayPolicy(queue, reader, weakly(self.mark_changed))
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
         self.ttl_review = TtlReview(queue, reader, settings)
+        # `_stale.setdefault` is the policies' Invalidate callback: it adds a row id to `_stale`.
         self.oversized = OversizedRecords(self._stale.setdefault)
         self.invalidate = self._stale.setdefault  # makes a row stale
         self.key_order: KeyOrderPolicy | None = None

@@ -243,8 +243,12 @@ class BatchReader:
         """Returns the crc32 of the `ordering_key` at each ascending place, or None without one."""
         body = self._body(stored)
         if column := body.key_hashes:
-            is_run = places[-1] - places[0] < len(places)
-            hashes = column[places[0] : places[-1] + 1] if is_run else [column[n] for n in places]
+            are_consecutive = places[-1] - places[0] < len(places)
+            hashes = (
+                column[places[0] : places[-1] + 1]
+                if are_consecutive
+                else [column[n] for n in places]
+            )
             if all(hashes):  # 0 stands for both an empty key and none
                 return hashes
         records = map(body.records.records.__getitem__, places)
@@ -270,6 +274,7 @@ class BatchReader:
             or not matches.first <= first <= matches.end
         ):
             matches = batch.matches = _SubjectMatches(trie.generation, first, first)
+        # Extend the result that all queues share.
         patterns_before = len(matches.bits)
         while matches.end < end:
             patterns, steps = trie.match(records[matches.end].subject)
@@ -281,11 +286,11 @@ class BatchReader:
             self.budget.spend(RECORD_US * (1 + steps + len(patterns or ())))
             if not has_time():
                 break
-        self._cache.grow(
-            batch, (len(matches.bits) - patterns_before) * (64 + stored.record_count // 8)
-        )
+        pattern_bytes = 64 + stored.record_count // 8  # an entry, with a bit for each record
+        self._cache.grow(batch, (len(matches.bits) - patterns_before) * pattern_bytes)
         bits = matches.bits.get(pattern, 0)
         end = min(end, matches.end)
+        # Match this one pattern where the trie gave up.
         for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
             subject = records[place].subject
             if matches_subject(pattern, subject):

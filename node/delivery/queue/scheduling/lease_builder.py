@@ -1,10 +1,17 @@
 """Sizes the leases of one Raft entry and charges them to consumers.
 
-Records come from a waiting row, from the queue's cursor, or from an Append that is not applied yet,
-which saves their consumers a Raft round. A lease is usually five numbers in `granted`: the session,
-the duration, the waiting row or 0, the first offset and the count. Scattered records of a row need
-a Selection instead. In `bits` and `offered`, bit 0 is the row's base offset or the first offset
-given.
+Records come from one of three places:
+
+- the queue's *cursor*, the first offset that it has neither leased nor set aside;
+- a *waiting row*, which holds records below the cursor, such as delayed or returned ones;
+- an Append that is not applied yet, which saves their consumers a Raft round.
+
+A lease is usually five numbers in `granted`: the session, the duration, the waiting row or 0, the
+first offset and the count. Scattered records of a row need a Selection instead.
+
+`bits` and `offered` are sets of records, in which bit 0 is the row's base offset or the first
+offset given. `stored` is the index row of their batch. A *reserve* holds leases that are made
+before their consumer has credit (reserve.py).
 """
 
 from __future__ import annotations
@@ -46,7 +53,7 @@ class LeaseBuilder:
     available: int
 
     def __post_init__(self) -> None:
-        self.count = 0
+        self.count = 0  # leases and failed attempts, up to LEASES_MAX
         self.granted: list[int] = []
         # First offset, priority and expiry of leases at the cursor.
         self.grant_terms: list[int] = []
@@ -188,7 +195,7 @@ class LeaseBuilder:
 
     def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
         """Spends the consumer's credit. Returns its session number and the lease's duration."""
-        shares = -(-records // self._share)
+        shares = -(-records // self._share)  # rounded up
         self.consumers.charge(consumer, self.index, records, size_bytes, shares)
         self.capacity -= records
         self.count += 1
@@ -259,7 +266,8 @@ class PendingAppends:
         Otherwise a loaded queue would always have a backlog, and no Append could carry leases.
         """
         before = len(leases.granted)
-        base_offset = position = end
+        base_offset = end  # where the next pending Append will begin
+        position = end  # the first offset that is not leased
         are_grants_valid = cursor == end  # an Append's own leases must begin at the cursor
         for append in self._appends:
             if are_grants_valid:
@@ -269,9 +277,10 @@ class PendingAppends:
                 position = append.lease(leases, base_offset, position)
             base_offset += append.record_count
             if position < base_offset:
-                break
+                break  # Part of this Append stays unleased, and later ones must not overtake it.
         else:
             self.is_caught_up = True
+        # The new leases move from the builder's column to the result.
         granted = tuple(leases.granted[before:])
         del leases.granted[before:]
         return GrantsAhead(end + self.records, granted) if granted else None

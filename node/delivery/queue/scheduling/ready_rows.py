@@ -93,8 +93,11 @@ class ReadyRows:
         if tenant not in self._tenants:
             self._tenants[tenant] = PriorityPolicy()
             self._fairness.activate(tenant)
-        end = self.requeued_at.get(row_id)
-        rank = 2 * (row.base_offset + first_bit(bits)) if end is None else 2 * end - 1
+        requeued_at = self.requeued_at.get(row_id)
+        if requeued_at is None:
+            rank = 2 * (row.base_offset + first_bit(bits))
+        else:
+            rank = 2 * requeued_at - 1  # just before the record at that offset
         self._tenants[tenant].put(row_id, priority, rank)
 
     def remove(self, row_id: int) -> None:
@@ -125,7 +128,8 @@ class ReadyRows:
             row_id, following_rank = priorities.next_strictly()
             row, bits = self._rows[row_id]
             if following_rank is not None:  # The lease ends where the following row begins.
-                bits &= below(row, (following_rank + 1) // 2)
+                following_offset = (following_rank + 1) // 2
+                bits &= below(row, following_offset)
             records_max = TENANT_RECORDS if len(self._tenants) > 1 else bits.bit_count()
             return row_id, bits, records_max
         row_id, records_max = priorities.next()
@@ -173,7 +177,7 @@ class TenantFairnessPolicy:
         # that leaving and returning does not cancel a debt.
         self._heap: list[tuple[int, int]] = []
         self._in_heap: set[int] = set()
-        self._virtual_time = 0
+        self._virtual_time = 0  # the count at which a new tenant starts: that of the last served
 
     def activate(self, tenant: int) -> None:
         self._active.add(tenant)
@@ -216,7 +220,8 @@ class PriorityPolicy:
         # By priority: the rank of each row, and a heap that may have stale entries.
         self._ranks: dict[int, dict[int, int]] = {}
         self._heaps: dict[int, list[tuple[int, int]]] = {}
-        self._is_overtaking = False
+        self._is_overtaking = False  # whether `charge` counts the chosen row as an overtake
+        # The leases in a row that have overtaken the oldest record, and their records.
         self._overtakes = 0
         self._overtaking_records = 0
 

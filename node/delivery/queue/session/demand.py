@@ -49,7 +49,7 @@ class _PartitionSupply:
 
     report: pb.SupplyReport
     unclaimed: int
-    served_in_turn: int
+    served_in_turn: int  # the pool's `_turn` when the partition last received credit
 
     def is_for(self, waiter: Waiter) -> bool:
         return (
@@ -191,16 +191,18 @@ class DemandPool:
         if own is None:
             return not any(rival.unclaimed for rival in rivals)
         if rivals:
-            equals = [rival for rival in rivals if rival.report.priority == own.report.priority]
-            overdue = self._turn - _RENEWALS_PER_PARTITION * len(equals)
-            even_share = -(-window // (len(equals) + 1))  # rounded up
+            equally_urgent = [
+                rival for rival in rivals if rival.report.priority == own.report.priority
+            ]
+            overdue_turn = self._turn - _RENEWALS_PER_PARTITION * len(equally_urgent)
+            even_share = -(-window // (len(equally_urgent) + 1))  # rounded up
             if (
                 any(rival.report.priority > own.report.priority for rival in rivals)
-                or any(rival.served_in_turn <= overdue for rival in equals)
+                or any(rival.served_in_turn <= overdue_turn for rival in equally_urgent)
                 or held > even_share
             ):
                 return False
-            if len(equals) < len(rivals):
+            if len(equally_urgent) < len(rivals):  # It overtakes a less urgent partition.
                 if self._urgent_turns >= LOW_PRIORITY_EVERY - 1:
                     return False
                 self._urgent_turns += 1
@@ -223,6 +225,7 @@ class DemandPool:
             return
         for supply in self._supplies.values():
             for waiter in list(self._by_session.get(supply.report.session_id, ())):
+                # Each offer uses up supply or removes the waiter, so these loops end.
                 while waiter in self._keys and self._offer(waiter, among=1):
                     pass
         for key in sorted(self._groups, key=lambda key: -key[0]):
@@ -239,13 +242,18 @@ class DemandPool:
         supplies = [one for one in self._supplies.values() if one.unclaimed and one.is_for(waiter)]
         if not supplies:
             return False
-        top = max(supply.report.priority for supply in supplies)
-        lower = [supply for supply in supplies if supply.report.priority < top]
-        serves_lower = bool(lower) and self._urgent_turns >= LOW_PRIORITY_EVERY - 1
-        choices = lower if serves_lower else [one for one in supplies if one.report.priority == top]
+        top_priority = max(supply.report.priority for supply in supplies)
+        less_urgent = [supply for supply in supplies if supply.report.priority < top_priority]
+        serves_lower = bool(less_urgent) and self._urgent_turns >= LOW_PRIORITY_EVERY - 1
+        choices = (
+            less_urgent
+            if serves_lower
+            else [one for one in supplies if one.report.priority == top_priority]
+        )
         supply = min(choices, key=lambda one: one.served_in_turn)
         self._groups[self._keys[waiter]].move_to_end(waiter)
-        share = min(supply.unclaimed, -(-supply.report.records // among))
+        even_share = -(-supply.report.records // among)  # rounded up
+        share = min(supply.unclaimed, even_share)
         ways = LOW_PRIORITY_EVERY if serves_lower else len(choices)
         if claimed := waiter.offer(supply.report.partition, share, ways):
             supply.unclaimed = max(0, supply.unclaimed - claimed)
@@ -253,7 +261,7 @@ class DemandPool:
             supply.served_in_turn = self._turn
             if serves_lower:
                 self._urgent_turns = 0
-            elif lower:
+            elif less_urgent:
                 self._urgent_turns += 1
             self._on_claim()
         else:

@@ -445,7 +445,10 @@ class QueueFetcher:
                 elif plan.error is not None:  # The consumer may try again.
                     source.held.restore(run)
             self._holding[source] = None
-        return plan.error or (_not_held() if plan.outcomes.strip(_SUCCESSES) else None)
+        if plan.error is not None:
+            return plan.error
+        failures = plan.outcomes.strip(_SUCCESSES)  # empty only if every byte is a success
+        return _not_held() if failures else None
 
     def close(self, *, is_interrupted: bool) -> asyncio.Task[Any] | None:
         """Starts to release what it holds. Leases that this fails to end expire later. With
