@@ -73,7 +73,7 @@ class Capture:
         frozen_index = -1
 
         def freeze() -> None:
-            nonlocal index
+            nonlocal frozen_index
             frozen_index = group.applied_index
             if group is not local.group or isinstance(local.store, SharedStore):
                 # A backup needs many checkpoints of a shared group. Requested ones keep its log.
