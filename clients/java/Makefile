@@ -2,6 +2,7 @@ MAVEN := mvn --batch-mode --quiet
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
 
+VERSION := $(shell sed -n 's|^  <version>\(.*\)</version>|\1|p' pom.xml)
 LIBRARY := pom.xml $(shell find src/main ../../proto/quorumq/v1 -name '*.java' -o -name '*.proto')
 ADAPTER := $(shell find src/adapter -type f)
 
@@ -12,7 +13,7 @@ adapter: build/adapter
 # The copy keeps the adapter usable while Maven rebuilds the jar.
 build/library.jar: $(LIBRARY)
 	$(MAVEN) package dependency:build-classpath -Dmaven.test.skip -Dmdep.outputFile=build/dependencies
-	cp target/quorumq-client-*[0-9].jar $@
+	cp target/quorumq-client-$(VERSION).jar $@
 
 build/adapter: build/library.jar $(ADAPTER)
 	printf -- '-cp "%s"\n' "$(CURDIR)/build/classes:$(CURDIR)/$<:$$(cat build/dependencies)" > build/arguments

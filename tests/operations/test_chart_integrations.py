@@ -22,8 +22,9 @@ def render(folder, values, chart=CHART, release="quorumq"):
 async def test_a_parent_chart_can_have_several_clusters(tmp_path):
     parent = tmp_path / "shop"
     shutil.copytree(CHART, parent / "charts/quorumq")
+    version = yaml.safe_load((CHART / "Chart.yaml").read_text())["version"]
     dependencies = [
-        {"name": "quorumq", "version": "*", "alias": alias, "condition": f"{alias}.enabled"}
+        {"name": "quorumq", "version": version, "alias": alias, "condition": f"{alias}.enabled"}
         for alias in ("jobs", "events", "unused")
     ]
     chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
