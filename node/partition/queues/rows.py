@@ -363,13 +363,21 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
             parts.append(_DELIVERY_TIMES.pack(*times))
         parts.append(deadlines)
         if type(row) is DeadLetters:
-            parts.append(_encode_letter(row.reason, row.headers))
-            parts.append(bytes((row.cause,)) if row.cause or row.gaps else b"")
-            parts.append(row.gaps.to_bytes(size, "little") if row.gaps else b"")
+            parts += _dead_letter_tail(row, size)
         elif type(row) is Prepared:
             parts.append(_PREPARED_TAIL.pack(row.failed_attempts_max, row.letter is not None))
             parts.append(_encode_letter(*row.letter) if row.letter is not None else b"")
     return b"".join(parts)
+
+
+def _dead_letter_tail(row: DeadLetters, bitmap_bytes: int) -> list[bytes]:
+    """Returns the fields that only a row of dead letters has."""
+    parts = [_encode_letter(row.reason, row.headers)]
+    if row.cause or row.gaps:
+        parts.append(bytes((row.cause,)))
+    if row.gaps:
+        parts.append(row.gaps.to_bytes(bitmap_bytes, "little"))
+    return parts
 
 
 def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
