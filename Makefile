@@ -4,7 +4,9 @@
 PYTHON ?= python3
 PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
-IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
+# Merely collecting all simulations is slow, so `make test` takes those of the core and CI the rest.
+CORE_SIMULATIONS := $(addprefix tests/simulation/,replication produce consume routing coordinator round_trips)
+IN_PROCESS_TESTS := tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
 GENERATOR := clients/python/hatch_build.py
 # Container images often set this. Every tool would then compile its modules in each run.
 unexport PYTHONDONTWRITEBYTECODE
@@ -98,7 +100,7 @@ test-integration: setup
 	$(PYTEST_REAL_NODES) -m '$(QUICK)' tests/integration
 
 test-in-process: setup
-	nice $(PYTEST_IN_PROCESS) -m '$(QUICK)' $(IN_PROCESS_TESTS)
+	nice $(PYTEST_IN_PROCESS) -m '$(QUICK)' $(CORE_SIMULATIONS) $(IN_PROCESS_TESTS)
 
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
 	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
@@ -109,11 +111,11 @@ test-all: ## Run every test, including more seeds, parity, fuzzing and all fault
 test-compatibility: CLUSTERS = 4
 stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
 
-stress-simulated: setup ## Run the long tests that use virtual time
-	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' tests/simulation tests/stress/test_seeds.py
+stress-simulated: setup ## Run all simulations, which use virtual time
+	$(PYTEST_IN_PROCESS) tests/simulation tests/stress/test_seeds.py
 
 stress-real: setup ## Run the long tests that use real time
-	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(filter-out tests/simulation,$(IN_PROCESS_TESTS))
+	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(IN_PROCESS_TESTS)
 	$(PYTEST_REAL_NODES) -m '$(BEYOND_QUICK) and not simulated' --ignore tests/stress/test_benchmarks.py \
 	  tests/stress tests/integration
 
