@@ -11,7 +11,12 @@ import pytest
 from cluster import features
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.compatibility import upgrade_checks, upgrade_checks_22, upgrade_checks_24
+from tests.compatibility import (
+    upgrade_checks,
+    upgrade_checks_22,
+    upgrade_checks_24,
+    upgrade_checks_26,
+)
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
 from tests.integration.watching import until_none
@@ -27,6 +32,7 @@ LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"),
             "5d78f39d", 22, upgrade_checks_22, id="5d78f39d", marks=pytest.mark.exhaustive
         ),
         pytest.param("2d91155b", 24, upgrade_checks_24, id="2d91155b"),
+        pytest.param("caa75d83", 26, upgrade_checks_26, id="caa75d83"),
     ],
 )
 async def test_data_and_behaviour_survive_the_upgrade(
