@@ -137,3 +137,5 @@ FORMER_PASSWORDS: Final = 26  # A user keeps the verifiers of its last passwords
 BATCH_REFERENCES: Final = 26  # Instances refer to large batches in their group's log.
 VIRTUAL_HOSTS: Final = 26  # A namespace can limit its queues, and a user can have notes.
 GIVEN_PREFIXES: Final = 26  # An ACL entry on `PREFIX**` matches names as clients gave them.
+
+IGNORED_SETTINGS: Final = 27  # The event log names a setting without effect once per resource.

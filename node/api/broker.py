@@ -109,6 +109,7 @@ class BrokerApi:
         self._admission = admission
         self._meter = DeliveryMeter(admission, self.wall_ms)
         self.work = self.routing.work
+        self.ignored_settings = admission.ignored_settings
         self.shares = ShareApi(delivery, admission)
         self.publish = self.publisher.publish_batch
         self.publish_stream = self.publisher.publish_stream

@@ -30,6 +30,7 @@ from node.api.auth.permissions import ANONYMOUS, AuthMethod, Permission, Princip
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.events.changes import ChangeEvents
+from node.api.events.ignored_settings import IgnoredSettings
 from node.api.events.reading import EventReader
 from node.base.background.timing import RETRY_S, every
 from node.base.counters import NodeCounters
@@ -85,6 +86,7 @@ class Admission:
         self.challenge = authenticator.challenge
         self.changes = ChangeEvents(access, events)
         self.events = EventReader(access, events)
+        self.ignored_settings = IgnoredSettings(access, events)
         self._access = access
         self._authenticator = authenticator
         self._audit = audit

@@ -16,6 +16,7 @@ RECENT_KEYS_MAX = 5
 SERIES_GAP_MS = 300_000  # After a longer pause, an equal action becomes an event of its own.
 NOT_COUNTED = -1
 UNROUTABLE = "Unroutable"
+IGNORED_SETTING = "IgnoredSetting"
 
 
 class Scope(IntEnum):

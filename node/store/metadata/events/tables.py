@@ -12,6 +12,7 @@ from cluster.controller.table import Table
 from cluster.controller.tables import Tables
 from node.store.metadata.events.model import (
     EVENTS_MAX,
+    IGNORED_SETTING,
     EventResource,
     EventWriter,
     RecordEvents,
@@ -46,6 +47,14 @@ class EventTables(Tables):
         series = self._event_series.get((operation, resource), {})
         return next(reversed(series.values()), None)
 
+    def has_equal_event(self, event: StoredEvent) -> bool:
+        """Returns whether an event of any caller and time says the same about the same resource."""
+        series = self._event_series.get((event.operation, event.resource), {})
+        return any(
+            earlier.resource_id == event.resource_id and earlier.detail == event.detail
+            for earlier in series.values()
+        )
+
     def deletions_like(self, resource: EventResource) -> list[StoredEvent]:
         """Returns the deletions that have the resource's name or topic, newest first."""
         deletions = dict(self._deletions_by_name.get(resource.name, {}))
@@ -66,9 +75,16 @@ class EventTables(Tables):
             self._forget_former_writers()
         self._event_writers.put(writer)
         for event in command.events:
-            self._add_event(event)
+            if not self._repeats_ignored_setting(event):
+                self._add_event(event)
         self.changed = command.is_awaited
         return Done()
+
+    def _repeats_ignored_setting(self, event: StoredEvent) -> bool:
+        """Several nodes can report a setting before any of them sees another's event."""
+        if self.counters.machine_version < features.IGNORED_SETTINGS:
+            return False
+        return event.operation == IGNORED_SETTING and self.has_equal_event(event)
 
     def record_deletion(self, event: StoredEvent) -> None:
         """Adds the event of a deletion that the current catalog command makes."""
