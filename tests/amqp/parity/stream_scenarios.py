@@ -59,6 +59,16 @@ STREAM_SCENARIOS: dict[str, list[MethodCall]] = {
         *_read(3, "first", stream_filter=["x", "z"]),
         *_read(4, "first", stream_filter="z", stream_match_unfiltered=True),
     ],
+    "an empty filter value": [
+        *_FILLED,
+        *(
+            publish(x, _LOG, delivery_mode=2, headers={"x-stream-filter-value": x})
+            for x in ("", "x")
+        ),
+        *_read(2, "first", stream_filter=""),
+        *_read(3, "first", stream_filter="x"),
+        *_read(4, "first", stream_filter="x", stream_match_unfiltered=True),
+    ],
     "routing": [
         *(*_EMPTY, *_read(3, "first")),
         call(1, "Exchange.Declare", exchange="@x0", exchange_type="fanout"),

@@ -91,11 +91,13 @@ async def test_settlements_only_make_room_and_properties_have_no_effect(cluster,
 
 @with_stream
 async def test_filters_compare_the_filter_value(cluster, channel):
-    for value in ("eu", "us", None, "uk"):
+    for value in ("eu", "us", None, "uk", ""):
         await fill(channel, str(value).encode(), stream_filter_value=value)
     assert await read(cluster, stream_filter="uk", prefetch=1) == [b"uk"]
     assert await read(cluster, stream_filter=["eu", 7, "uk"]) == [b"eu", b"uk"]
-    assert await read(cluster, stream_filter="us", stream_match_unfiltered=True) == [b"us", b"None"]
+    found = await read(cluster, stream_filter="us", stream_match_unfiltered=True)
+    assert found == [b"us", b"None", b""]
+    assert await read(cluster, stream_filter="") == [b"None", b""]
 
 
 def declaration(queue="new", *, flags=None, **given):

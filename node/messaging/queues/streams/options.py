@@ -30,16 +30,16 @@ class StreamStart(NamedTuple):
 
 
 class ValueFilter(NamedTuple):
-    """Selects messages by their FILTER_VALUE_HEADER."""
+    """Selects messages by their FILTER_VALUE_HEADER. As in RabbitMQ, an empty one equals none."""
 
     values: frozenset[bytes]
     matches_unfiltered: bool = False  # Messages without the header are selected too.
 
     def selects(self, record: Record) -> bool:
         for header in record.headers:
-            if header.name == FILTER_VALUE_HEADER:
+            if header.name == FILTER_VALUE_HEADER and header.value:
                 return header.value in self.values
-        return self.matches_unfiltered
+        return self.matches_unfiltered or b"" in self.values
 
 
 class StreamOptions(NamedTuple):
