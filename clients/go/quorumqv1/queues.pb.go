@@ -618,12 +618,13 @@ func (x *Death) GetOriginalTtlMs() int64 {
 }
 
 type DeathHistory struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Deaths        []*Death               `protobuf:"bytes,1,rep,name=deaths,proto3" json:"deaths,omitempty"`
-	First         *Death                 `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
-	Origin        *DeathOrigin           `protobuf:"bytes,3,opt,name=origin,proto3,oneof" json:"origin,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Deaths           []*Death               `protobuf:"bytes,1,rep,name=deaths,proto3" json:"deaths,omitempty"`
+	First            *Death                 `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
+	Origin           *DeathOrigin           `protobuf:"bytes,3,opt,name=origin,proto3,oneof" json:"origin,omitempty"`
+	FailedDeliveries uint32                 `protobuf:"varint,4,opt,name=failed_deliveries,json=failedDeliveries,proto3" json:"failed_deliveries,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DeathHistory) Reset() {
@@ -675,6 +676,13 @@ func (x *DeathHistory) GetOrigin() *DeathOrigin {
 		return x.Origin
 	}
 	return nil
+}
+
+func (x *DeathHistory) GetFailedDeliveries() uint32 {
+	if x != nil {
+		return x.FailedDeliveries
+	}
+	return 0
 }
 
 type DeathOrigin struct {
@@ -2040,11 +2048,12 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\bexchange\x18\x05 \x01(\tR\bexchange\x12!\n" +
 	"\frouting_keys\x18\x06 \x03(\tR\vroutingKeys\x12+\n" +
 	"\x0foriginal_ttl_ms\x18\a \x01(\x03H\x00R\roriginalTtlMs\x88\x01\x01B\x12\n" +
-	"\x10_original_ttl_ms\"\xa3\x01\n" +
+	"\x10_original_ttl_ms\"\xd0\x01\n" +
 	"\fDeathHistory\x12)\n" +
 	"\x06deaths\x18\x01 \x03(\v2\x11.quorumq.v1.DeathR\x06deaths\x12'\n" +
 	"\x05first\x18\x02 \x01(\v2\x11.quorumq.v1.DeathR\x05first\x124\n" +
-	"\x06origin\x18\x03 \x01(\v2\x17.quorumq.v1.DeathOriginH\x00R\x06origin\x88\x01\x01B\t\n" +
+	"\x06origin\x18\x03 \x01(\v2\x17.quorumq.v1.DeathOriginH\x00R\x06origin\x88\x01\x01\x12+\n" +
+	"\x11failed_deliveries\x18\x04 \x01(\rR\x10failedDeliveriesB\t\n" +
 	"\a_origin\"\x90\x02\n" +
 	"\vDeathOrigin\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +

@@ -21,6 +21,7 @@ from node.base.filters.selector import Selector
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import (
+    DELIVERY_FAILED,
     UNREADABLE_REASONS,
     ConsumerConflict,
     ConsumerOptions,
@@ -45,6 +46,7 @@ from quorumq.v1.messaging_pb2 import Latest, StartPosition
 
 __all__ = [
     "DEFAULT_TARGET_PREFIX",
+    "DELIVERY_FAILED",
     "DISCARDED_EXPIRED",
     "UNREADABLE_REASONS",
     "ConsumerConflict",

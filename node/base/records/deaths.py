@@ -78,7 +78,9 @@ def death_summary(history: DeathHistory) -> dict[str, str]:
     return fields
 
 
-def add_death(record: Record, death: Death, origin: DeathOrigin | None = None) -> DeathHistory:
+def add_death(
+    record: Record, death: Death, origin: DeathOrigin | None = None, failed_deliveries: int = 0
+) -> DeathHistory:
     """Records one more death, and removes the record's delay and TTL. Returns the new history.
 
     A repeated death in the same queue and for the same reason only raises the count of the first.
@@ -87,6 +89,7 @@ def add_death(record: Record, death: Death, origin: DeathOrigin | None = None) -
         first=Death(queue=death.queue, reason=death.reason, exchange=death.exchange)
     )
     history = DeathHistory(first=before.first, deaths=[death], origin=origin)
+    history.failed_deliveries = min(before.failed_deliveries + failed_deliveries, 2**32 - 1)
     latest = history.deaths[0]
     if record.ttl_ms:
         latest.original_ttl_ms = record.ttl_ms

@@ -27,8 +27,9 @@ from node.delivery.dead_letters.letters import (
 from node.delivery.dead_letters.reading import GivenUp
 from node.delivery.dead_letters.routes import RoutedLetter
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
-from node.partition.queues.rows import DeadLetters, FailedAttempt
+from node.partition.queues.rows import DeadLetters, FailedAttempt, History
 from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.turn_applier import RELEASED
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
@@ -39,7 +40,12 @@ _REJECTED = "rejected"  # the reason that protocol adapters give
 
 
 def dead_letter(
-    record: Record, queue: str, reason: DeathReason, origin: DeathOrigin, routing_key: str | None
+    record: Record,
+    queue: str,
+    reason: DeathReason,
+    origin: DeathOrigin,
+    routing_key: str | None,
+    failed_deliveries: int = 0,
 ) -> RoutedLetter:
     """Turns the record into the message that the dead-letter exchange routes."""
     origin.exchange = exchange_of(record)
@@ -55,7 +61,7 @@ def dead_letter(
         exchange=origin.exchange,
         routing_keys=[record.subject, *shown[:_LISTED_KEYS_MAX]],
     )
-    history = add_death(record, death, origin)
+    history = add_death(record, death, origin, failed_deliveries)
     # A record from a dead-letter topic has such headers.
     remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
     if routing_key is None:
@@ -85,7 +91,18 @@ def routed_letter(
     )
     origin.MergeFrom(source)
     record = with_headers(given_up.data, row.headers)
-    return dead_letter(record, queue, reason, origin, route.routing_key)
+    # As in RabbitMQ, only a quorum queue passes its count on.
+    failures = _failed_deliveries(row.history) if settings.is_quorum else 0
+    return dead_letter(record, queue, reason, origin, route.routing_key, failures)
+
+
+def _failed_deliveries(history: History) -> int:
+    """Counts the failed attempts other than releases. Those whose reasons are no longer kept are
+    assumed to be like the oldest that is."""
+    reasons = [attempt.reason for attempt in history.attempts]
+    starts_with_release = reasons[:1] == [RELEASED]
+    attempts = len(reasons) if starts_with_release else history.failed_attempts
+    return attempts - reasons.count(RELEASED)
 
 
 def due_message(given_up: GivenUp) -> RoutedLetter:

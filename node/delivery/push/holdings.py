@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import Any
 
 from node.base.records.compression import decompressed
-from node.delivery.push.source import Disposition, SourcedMessage
+from node.delivery.push.source import DELIVERY_FAILED, Disposition, SourcedMessage
 from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -33,7 +33,8 @@ _ACTIONS: dict[Disposition, dict[str, Any]] = {
     Disposition.RETURN: {"release": pb.Release(undelivered=True)},
 }
 
-Action = Disposition | tuple[str, bytes]  # A pair is the reason and the headers of a rejection.
+# The text is DELIVERY_FAILED, and a pair is the reason and the headers of a rejection.
+Action = Disposition | str | tuple[str, bytes]
 UnsentSettlement = tuple[int, Action, int]  # lease, action, offset
 _LEASE_AND_ACTION = itemgetter(0, 1)
 _OFFSET = itemgetter(2)
@@ -109,7 +110,7 @@ class PartitionHoldings:
         """Moves unsent settlements into `in_flight`, in the form in which the leader takes them.
 
         `settled` and `returned` are flat lists of integers. An entry of `returned` has five, ending
-        with two zeros for neither a failed attempt nor a delay. `undelivered` has their indexes.
+        with a flag for a failed attempt and a zero for no delay. `undelivered` has their indexes.
         """
         records = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
         request = self.in_flight = own.SettleRequest()
@@ -119,10 +120,11 @@ class PartitionHoldings:
                 count = last - first + 1
                 if action is Disposition.ACKNOWLEDGE:
                     request.settled.extend((lease_id, first, count))
-                elif action in (Disposition.REQUEUE, Disposition.RETURN):
+                elif action in (Disposition.REQUEUE, Disposition.RETURN, DELIVERY_FAILED):
                     if action is Disposition.RETURN:
                         request.undelivered.append(len(request.returned) // 5)
-                    request.returned.extend((lease_id, first, count, 0, 0))
+                    has_failed = int(action == DELIVERY_FAILED)
+                    request.returned.extend((lease_id, first, count, has_failed, 0))
                 else:
                     reason, headers = action if isinstance(action, tuple) else ("", b"")
                     request.given_up.add(

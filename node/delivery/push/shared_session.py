@@ -21,7 +21,12 @@ from typing import Any
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
-from node.delivery.push.source import UNREADABLE_REASONS, Disposition, SourcedMessage
+from node.delivery.push.source import (
+    DELIVERY_FAILED,
+    UNREADABLE_REASONS,
+    Disposition,
+    SourcedMessage,
+)
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.settlement_plan import SettlementPlan
@@ -122,6 +127,8 @@ class SharedSession:
         if (reason or headers) and disposition is Disposition.REJECT:
             reason = reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
             action = reason, headers
+        elif reason == DELIVERY_FAILED and disposition is Disposition.REQUEUE:
+            action = DELIVERY_FAILED
         for lease, offset in receipts:
             holdings = lease.holdings
             if not holdings.is_void:

@@ -21,6 +21,10 @@ class SourcedMessage(NamedTuple):
     receipt: Any
 
 
+# A requeue with this reason is recorded as a failure instead of a release.
+DELIVERY_FAILED = "delivery failed"
+
+
 class Disposition(Enum):
     """Specifies what becomes of a delivered message."""
 

@@ -38,7 +38,7 @@ from node.partition.queues.turn import (
 )
 
 _CONSUMER_LOST = "the consumer was lost"
-_RELEASED = "the consumer released the record"
+RELEASED = "the consumer released the record"
 
 _SETTLED = SettlementOutcome.SETTLED
 _ALREADY_SETTLED = SettlementOutcome.ALREADY_SETTLED
@@ -162,7 +162,7 @@ class TurnApplier:
                 if lease.history.was_lost:  # The consumer has processed these records and survived.
                     cleared = replace(lease.history, was_lost=False, is_suspect=False)
                     lease = replace(lease, history=cleared)
-                reason = reasons.get(entry, "processing failed") if has_failed else _RELEASED
+                reason = reasons.get(entry, "processing failed") if has_failed else RELEASED
                 requeuer.fail(lease, bits, reason, due_at_ms)
             else:
                 requeuer.requeue(lease, bits, due_at_ms)
@@ -219,7 +219,7 @@ class TurnApplier:
                     lease, lease.bits, _CONSUMER_LOST, held, is_alone=alone
                 )
             elif self._turn.counts_every_delivery:
-                self._requeuer.fail(lease, lease.bits, _RELEASED)
+                self._requeuer.fail(lease, lease.bits, RELEASED)
             else:
                 self._requeuer.requeue(lease, lease.bits)
 

@@ -70,8 +70,8 @@ def outgoing(
 ) -> OutgoingMessage:
     """Returns an AMQP publisher's properties unchanged, unless the broker has headers to add.
 
-    A `delivery_count` above 1 adds `x-delivery-count`. `queue` is the routing key of a record that
-    has neither a subject nor an exchange.
+    A `delivery_count` above 1 adds `x-delivery-count`. With 1, a dead letter has the count of its
+    former queues. `queue` is the routing key of a record with neither a subject nor an exchange.
     """
     exchange = b""
     history = None
@@ -162,6 +162,8 @@ def _with_broker_headers(
         added = _death_fields(history, values.pop(BasicProperty.EXPIRATION, None))
     if delivery_count > 1:
         added["x-delivery-count"] = delivery_count - 1
+    elif delivery_count and history is not None and history.failed_deliveries:
+        added["x-delivery-count"] = history.failed_deliveries
     if delay_ms < 0:  # A delayed exchange has negated the record's header.
         added[DELAY_HEADER] = delay_ms
     publisher_fields = raw_fields(values.get(BasicProperty.HEADERS, b""))

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from node.api.admin.connections.calls import ConsumerState, client_text
-from node.api.queues.consuming import Consumption, Disposition, SourcedMessage
+from node.api.queues.consuming import DELIVERY_FAILED, Consumption, Disposition, SourcedMessage
 from node.api.queues.named_queues import QueueHandle
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
@@ -81,7 +81,7 @@ class QueueSource(SourceTerminus):
         if count > 1:
             payload = self._redelivery(message)
         else:
-            payload = outgoing(record, queue=self._queue.name)
+            payload = outgoing(record, queue=self._queue.name, shows_count=self._shows_count)
         if self._acks_if_it_fits:
             fits = len(payload) <= (self._link.attach.max_message_size or 0)
             disposition = Disposition.ACKNOWLEDGE if fits else Disposition.RETURN
@@ -156,6 +156,8 @@ class QueueSource(SourceTerminus):
     def settle(self, receipts: list[Any], outcome: p.Outcome) -> None:
         source = self.consumption.source
         disposition = disposition_of(outcome)
+        is_failure = disposition is Disposition.REQUEUE and self._shows_count
+        reason = DELIVERY_FAILED if is_failure else ""
         # A release is free if the application has not seen the message, as is assumed for Qpid JMS.
         is_unseen = outcome is UNSEEN or self._link.peer.is_qpid_jms
         if disposition is Disposition.RETURN and not is_unseen:
@@ -168,7 +170,7 @@ class QueueSource(SourceTerminus):
         if isinstance(outcome, p.Modified) and outcome.undeliverable_here:
             headers = annotation_headers(outcome.message_annotations)
         on_lost = self._note_loss if is_confirmed else None
-        source.settle(receipts, disposition, headers=headers, on_lost=on_lost)
+        source.settle(receipts, disposition, reason=reason, headers=headers, on_lost=on_lost)
 
     def retire(self, retirement: Retirement) -> None:
         within = transaction_of(self._link.peer, retirement.transaction)

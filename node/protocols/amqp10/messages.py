@@ -223,6 +223,7 @@ def outgoing(
     queue: str = "",
     annotations: Mapping[str, Any] | None = None,
     was_acquired: bool = False,
+    shows_count: bool = False,
     as_jms: model.Message | None = None,
 ) -> bytes:
     """Encodes a record for delivery. An AMQP 1.0 publisher's bare message stays unchanged.
@@ -230,8 +231,12 @@ def outgoing(
     `delivery_count` is 1 at first. With a `queue`, the annotations name the message's exchange and
     routing key. `was_acquired` marks a message that has been released, which does not count.
     `as_jms` is the record as the destination model has delivered it.
+
+    With a `queue`, a dead letter continues the count of its former queues. `shows_count` also puts
+    that into the annotation `x-delivery-count`.
     """
     exchange = ""
+    failures = delivery_count - 1 if delivery_count else 0
     for header in record.headers[:]:
         name = header.name
         if name == EXCHANGE_HEADER:
@@ -243,9 +248,12 @@ def outgoing(
                 **(annotations or {}),
             }
             was_acquired = True
+            if queue:
+                failures = min(failures + history.failed_deliveries, UINT_MAX)
+            if shows_count and history.failed_deliveries:
+                annotations["x-delivery-count"] = history.failed_deliveries
     default_key = "" if exchange else queue
     route = (exchange, record.subject or default_key) if queue else None
-    failures = delivery_count - 1 if delivery_count else 0
     data = record.protocol_data
     is_jms = data[:1] == _JMS
     if is_jms:

@@ -107,6 +107,19 @@ SCENARIOS = {
             for outcome in (p.RELEASED, p.Modified(), p.DELIVERY_FAILED, p.ACCEPTED)
         ),
     ],
+    "delivery counts in a retry loop": [
+        declare("q", QUORUM | TO_DEAD),
+        declare("dead", TO_DEAD | {"x-dead-letter-routing-key": "q"}),
+        ("send", Q),
+        *[
+            ("receive", address, [outcome], ["delivery_count", "x-delivery-count"])
+            for address, outcome in (
+                *((Q, p.DELIVERY_FAILED), (Q, p.RELEASED), (Q, p.Rejected())),
+                *(("/queues/dead", p.Rejected()), (Q, DISCARDED), ("/queues/dead", p.Rejected())),
+            )
+        ]
+        * 2,
+    ],
     "releases up to the delivery limit": [
         declare("q", QUORUM | TO_DEAD | {"x-delivery-limit": 1}),
         declare("dead"),

@@ -1,10 +1,13 @@
 """Returns messages to every kind of source, and reads their counts."""
 
+import asyncio
 import itertools
 import random
 
 import pytest
 
+from node.protocols.amqp.properties import BasicProperty, split_properties
+from node.protocols.amqp.tables import decode_table
 from node.protocols.amqp10 import performatives as p
 from tests.simulation.amqp10.client import Transaction
 from tests.simulation.amqp10.harness import bodies_of, fill, with_queue
@@ -80,3 +83,30 @@ async def test_a_release_counts_toward_the_limit_unless_it_is_a_prefetch(cluster
     assert seen == [None, None, 1, 2]
     (letter,) = await (await session.receiver("/queues/q", 1)).take()
     assert letter.message.annotations["x-first-death-reason"] == "delivery_limit"
+
+
+@with_queue
+async def test_a_retry_loop_continues_the_count_of_a_quorum_queue(_cluster, session, channel):
+    rejected = p.Rejected()
+    for kind, outcomes, expected in (
+        ("classic", [rejected] * 2, 0),
+        ("quorum", [rejected] * 3, 3),
+        ("quorum", [p.DELIVERY_FAILED, p.RELEASED, rejected] * 2, 4),
+        ("quorum", [*[p.RELEASED] * 18, rejected], 1),
+        ("quorum", [*[p.DELIVERY_FAILED] * 18, rejected], 19),
+    ):
+        common = {"x-queue-type": kind, "x-dead-letter-exchange": ""}
+        for name, target, ttl_ms in ((kind, f"{kind}-wait", 10**6), (f"{kind}-wait", kind, 100)):
+            arguments = {"x-dead-letter-routing-key": target, "x-message-ttl": ttl_ms}
+            await channel.declare(name, common | arguments, durable=True)
+        await fill(session, "job", address=f"/queues/{kind}")
+        receiver = await session.receiver(f"/queues/{kind}", len(outcomes) + 1)
+        for outcome in (*outcomes, rejected):
+            (got,) = await receiver.take()
+            receiver.settle(got, outcome)
+        assert got.message.header.delivery_count == expected
+        assert got.message.annotations.get("x-delivery-count", 0) == expected
+        await asyncio.sleep(2)
+        fetched = await channel.get(kind, no_ack=True)
+        table = decode_table(split_properties(fetched.properties)[BasicProperty.HEADERS])
+        assert table.get("x-delivery-count") == (expected + 1 if kind == "quorum" else None)

@@ -287,12 +287,18 @@ def _is_dead_letter(difference, now):
     return "x-first-death-queue" in message.get("headers", message.get("annotations"))
 
 
-@_tolerates(
-    ("redelivered", "x-delivery-count", "first_acquirer", "delivery_count"),
-    "A dead letter starts as a message that was never delivered",
-)
+@_tolerates(("redelivered", "first_acquirer"), "A dead letter does not start as `redelivered`")
 def _deliveries_from_the_former_queue(difference, now):
-    """RabbitMQ carries a quorum queue's count over."""
+    """RabbitMQ derives these flags from the count that it carries over."""
+    return _is_dead_letter(difference, now)
+
+
+@_tolerates(
+    ("x-delivery-count", "delivery_count"),
+    "includes every rejection, and omits returns by a closed channel",
+)
+def _count_from_the_former_queue(difference, now):
+    """RabbitMQ does not count `undeliverable-here` without `delivery-failed`."""
     return _is_dead_letter(difference, now)
 
 
