@@ -16,7 +16,7 @@ from node.api.events.requests import find_target, part_of_topic
 from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.events.model import IGNORED_SETTING, EventResource, Scope, StoredEvent
-from node.store.metadata.events.names import queue_resource
+from node.store.metadata.events.names import group_resource, queue_resource
 
 _REMEMBERED_MAX = 20_000
 _SETTING_CHARACTERS_MAX = 200
@@ -49,8 +49,7 @@ class IgnoredSettings:
 
     def of_group(self, name: str, settings: Iterable[str], context: RequestContext) -> None:
         """Reports configs of a Kafka group."""
-        namespace = context.resolve_namespace("")
-        self._report(EventResource(Scope.GROUP, namespace, name), settings, context)
+        self._report(group_resource(name), settings, context)
 
     def of_policy(
         self, namespace: str, name: str, settings: Iterable[str], context: RequestContext

@@ -26,7 +26,8 @@ from node.delivery.kafka_groups.configs import (
     reset_age_ms,
     stored_configs,
 )
-from node.store.metadata.events.model import EventResource, Scope, StoredEvent
+from node.store.metadata.events.model import StoredEvent
+from node.store.metadata.events.names import group_resource
 from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.objects.model import GROUP_CONFIG_KIND
 from node.store.metadata.topics.names import escape
@@ -134,7 +135,7 @@ class GroupConfigApi:
         """Adds an entry to the event log if the group's configs are no longer as `before`."""
         key = escape(name)
         if detail := describe_difference(before, stored_configs(self._catalog, key).values):
-            group = EventResource(Scope.GROUP, name=name, subscription=key)
+            group = group_resource(name)
             event = StoredEvent(
                 "AlterGroupConfigs", group, caller=caller_of(context), detail=detail
             )

@@ -71,12 +71,13 @@ class QueueAdministration(QueueOperations):
         given = _trimmed(required(call.parameters, "Attributes"))
         changes = queue_attributes.normalized(given, is_fifo=queue.is_fifo)
         target = await self._dead_letter_topic(queue.name, queue.is_fifo, changes, call)
-        if queue.is_fifo and "DelaySeconds" in changes:
-            await self._check_fifo_delay(queue, int(changes["DelaySeconds"]), call)
+        former_delay_s = queue.delay_s
         queue = await self._resolver.update(
             queue, lambda current: change_of(current, changes, target), call
         )
         report_without_effect(queue, changes, call, is_change=True)
+        if queue.is_fifo and queue.delay_s != former_delay_s:
+            await self._report_kept_delays(queue, former_delay_s, call)
 
     async def get_queue_attributes(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
@@ -114,19 +115,18 @@ class QueueAdministration(QueueOperations):
         if not await self._api.queues.delete(self._resolver.name_of(call), call.context):
             raise no_such_queue()
 
-    async def _check_fifo_delay(self, queue: SqsQueue, delay_s: int, call: SqsCall) -> None:
-        """Refuses a change that SQS would apply to delayed messages, whose due times are fixed."""
-        if delay_s == queue.delay_s:
-            return
-        counts = await self._message_counts(queue, call, is_required=True)
-        if int(counts["ApproximateNumberOfMessagesDelayed"]):
-            raise SqsError(
-                "InvalidAttributeValue",
-                "DelaySeconds of a FIFO queue cannot change while it has delayed messages."
-                " Pause its senders until those are due.",
-            )
-        if delay_s > queue.delay_s and int(counts["ApproximateNumberOfMessages"]):
-            call.warnings.append("DelaySeconds has no effect on messages that are already visible.")
+    async def _report_kept_delays(
+        self, queue: SqsQueue, former_delay_s: int, call: SqsCall
+    ) -> None:
+        """Warns if SQS would apply a new delay to stored messages, whose due times are fixed."""
+        counts = await self._message_counts(queue, call, is_required=False)
+        affected = int(counts.get("ApproximateNumberOfMessagesDelayed", 0))
+        if queue.delay_s > former_delay_s:
+            affected += int(counts.get("ApproximateNumberOfMessages", 0))
+        if affected:
+            call.warnings.append("DelaySeconds has no effect on messages that are already stored.")
+            setting = "a change of DelaySeconds for stored messages"
+            self._api.ignored_settings.of_queue(queue.name, [setting], call.context)
 
     async def _check_existing_topic(self, name: str, call: SqsCall) -> None:
         """Refuses a FIFO queue on a topic that would drop a repeated message at any later time."""

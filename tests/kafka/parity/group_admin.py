@@ -122,6 +122,7 @@ def group_configs(probe: BrokerProbe) -> Observations:
         ("share.auto.offset.reset", "by_duration:-PT1H"),
         ("share.auto.offset.reset", "by_duration:P1DT2H3M4.5S"),
         ("share.isolation.level", "serializable"),
+        ("share.isolation.level", "read_uncommitted"),
         ("share.partition.max.record.locks", "20000"),
         ("consumer.heartbeat.interval.ms", "45000"),
         ("errors.deadletterqueue.topic.name", "__failed"),

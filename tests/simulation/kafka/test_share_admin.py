@@ -18,6 +18,7 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.backup.harness import BackupScene
+from tests.simulation.events.harness import events
 from tests.simulation.groups.harness import SimulatedMember
 from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster, with_kafka
@@ -98,7 +99,9 @@ async def test_configs_change_only_the_settings_that_they_name_and_outlast_the_g
         (30_000, 3, ""),
     ]
     assert await group.configure(share_session_timeout_ms=4_000) == "INVALID_CONFIG"
-    assert await group.configure(share_isolation_level="read_uncommitted") == "INVALID_CONFIG"
+    assert await group.configure(share_isolation_level="read_uncommitted") == "NONE"
+    (ignored,) = await events(api_of(cluster), operation="IgnoredSetting")
+    assert ignored.detail == "share.isolation.level has no effect"
     given = {"share_session_timeout_ms": 4_000, "share_heartbeat_interval_ms": 1_000}
     assert await group.configure(wire.AlterConfigsRequest, **given) == "NONE"
     assert await settings() == (30_000, 5, "")

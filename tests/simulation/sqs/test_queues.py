@@ -5,6 +5,7 @@ import json
 import logging
 
 from quorumq.v1 import admin_pb2 as admin
+from tests.simulation.events.harness import events
 from tests.simulation.sqs.harness import ACCOUNT, FIFO, arn, bodies, fails, with_sqs
 
 
@@ -156,15 +157,19 @@ def test_protections_are_stored_and_reported_to_have_no_effect(caplog):
     assert logged == [f"SQS queue jobs: {name}" for name in names]
 
 
-@with_sqs
-async def test_a_new_delay_of_a_fifo_queue_is_refused_while_messages_have_the_old_one(sqs):
+@with_sqs(nodes=3)
+async def test_a_new_delay_of_a_fifo_queue_is_reported_once_if_messages_keep_the_old_one(sqs):
     await sqs.create("jobs.fifo", FifoQueue=True, DelaySeconds=5)
     await sqs.send("jobs.fifo", "a", MessageGroupId="g", MessageDeduplicationId="a")
     await sqs.set("jobs.fifo", DelaySeconds="5")
-    for delay_s in ("0", "9"):
-        with fails("InvalidAttributeValue", "while it has delayed messages"):
-            await sqs.set("jobs.fifo", DelaySeconds=delay_s)
-    assert await sqs.attributes("jobs.fifo", "DelaySeconds") == {"DelaySeconds": "5"}
+    assert not sqs.warning
+    for node_id, delay_s in (1, "0"), (2, "7"), (2, "9"):
+        node = sqs.on(node_id)
+        await node.set("jobs.fifo", DelaySeconds=delay_s)
+        assert "DelaySeconds has no effect" in node.warning
+    assert await sqs.attributes("jobs.fifo", "DelaySeconds") == {"DelaySeconds": "9"}
+    (ignored,) = await events(sqs.api, operation="IgnoredSetting")
+    assert (ignored.name, ignored.count) == ("jobs.fifo", 1)
     await asyncio.sleep(6)
     await sqs.set("jobs.fifo", DelaySeconds="0")
     assert not sqs.warning

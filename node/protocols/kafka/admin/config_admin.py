@@ -36,6 +36,7 @@ from node.protocols.kafka.admin.group_configs import (
     as_group_errors,
     describe_group,
     edit_configs,
+    ignored_configs,
 )
 from node.protocols.kafka.admin.topic_configs import ENABLE, TopicConfigs
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
@@ -228,6 +229,8 @@ class ConfigRequests(KafkaModule):
         edit = partial(edit_configs, group, wanted)
         with as_group_errors():
             await api.alter(group, edit, wanted, call.context, validate_only=validate_only)
+        if not validate_only:
+            self._api.ignored_settings.of_group(group, ignored_configs(wanted), call.context)
         return None
 
     async def _alter_broker(

@@ -41,6 +41,11 @@ _RANGES = {
     "share.delivery.count.limit": (2, 10_000),
     "share.partition.max.record.locks": (100, 1_000_000),
 }
+# Their defaults say what happens instead.
+_WITHOUT_EFFECT = {
+    "share.isolation.level": choice("read_committed", "read_uncommitted"),
+    **{f"{protocol}.assignment.interval.ms": integer(0, 0, _HOUR_MS) for protocol in _PROTOCOLS},
+}
 
 
 def _is_topic(name: str) -> bool:
@@ -66,10 +71,17 @@ GROUP_CONFIGS: dict[str, ConfigDefinition] = {
         ConfigType.STRING, "", _is_topic, "a topic name that does not begin with __"
     ),
     COPY_RECORD_CONFIG: boolean("true"),
-    "share.isolation.level": choice("read_committed"),
-    # These have no effect. Their defaults say what happens instead.
-    **{f"{protocol}.assignment.interval.ms": integer(0, 0, _HOUR_MS) for protocol in _PROTOCOLS},
+    **_WITHOUT_EFFECT,
 }
+
+
+def ignored_configs(changes: Mapping[str, str | None]) -> list[str]:
+    """Returns the names of the given configs whose values have no effect."""
+    return [
+        name
+        for name, definition in _WITHOUT_EFFECT.items()
+        if changes.get(name) not in (None, definition.default)
+    ]
 
 
 async def describe_group(api: GroupConfigApi, call: KafkaCall, group: str) -> list[ShownConfig]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from node.store.metadata.copies import former_names
 from node.store.metadata.events.model import EventResource, Scope, StoredEvent
 from node.store.metadata.topics.model import Topic
-from node.store.metadata.topics.names import unescape
+from node.store.metadata.topics.names import escape, unescape
 
 QUEUE_SUBSCRIPTION = "queue"
 
@@ -23,6 +23,10 @@ def queue_resource(
     """The key of an exclusive or a missing queue counts as its topic, as it does in ACL entries."""
     named = topic_resource(key)
     return EventResource(Scope.QUEUE, named.namespace, named.name, topic or key, subscription)
+
+
+def group_resource(name: str) -> EventResource:
+    return EventResource(Scope.GROUP, name=name, subscription=escape(name))
 
 
 def concerns(resource: EventResource, wanted: EventResource) -> bool:
