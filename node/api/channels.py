@@ -25,7 +25,7 @@ from node.messaging.live.service import LiveFanOut
 
 __all__ = ["ChannelApi", "ChannelRights", "LiveMessage", "LiveSubscription", "Space", "SpaceKind"]
 
-MESSAGE_BYTES_MAX = 8 << 20
+MESSAGE_BYTES_MAX = 16 << 20
 SUBSCRIPTION_BYTES_MAX = 64 << 20  # of one user on one node
 # Estimates of a subscription's memory. A pattern takes more than a name, because it is compiled.
 _SUBSCRIPTION_BYTES = 600

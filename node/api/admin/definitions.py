@@ -10,6 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster import features
 from node.api.admin.partitions import AdminPartitions
 from node.api.admin.placement import AdminPlacement
+from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
@@ -63,9 +64,10 @@ class TopicDefinitions:
         await self.ensure_streams()
         name = full_name(request.name)
         key_field = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
+        config = pb.TopicConfig(record_bytes_max=BYTES_LIMIT)  # Redis accepts even more.
 
         def make() -> t.CreateTopic:
-            command = self.topics.create_command(name, pb.TopicConfig(), prefers_shared=True)
+            command = self.topics.create_command(name, config, prefers_shared=True)
             # Concatenating serialized protobuf messages merges their fields.
             return replace(command, settings=command.settings + key_field)
 

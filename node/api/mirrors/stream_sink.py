@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 
 from node.api.mirrors.calls import MirrorApi
 from node.api.redis_streams.keys import key_of_stream
-from node.base.records.ingest import BatchLimits
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.choice import is_placed_shared, shared_factors
 from node.messaging.mirrors.run import MirrorRun, mirrored_row
@@ -65,7 +64,7 @@ class StreamSink:
     Redis has no ids, so the name of a topic also serves as its id at the source.
     """
 
-    def __init__(self, api: MirrorApi, run: MirrorRun, record_bytes_max: int | None) -> None:
+    def __init__(self, api: MirrorApi, run: MirrorRun, record_bytes_max: int) -> None:
         self._operation = api.copy_stream
         self._run = run
         self._catalog = run.context.catalog
@@ -73,12 +72,17 @@ class StreamSink:
         self._batch = _RowBatch()
         self._storing = asyncio.Lock()
         self.namespace = run.config.target_namespace or "default"
-        self.limits: BatchLimits = topic_settings.parse(self._config.SerializeToString(), 0).limits
 
     @property
     def is_listed(self) -> bool:
         """Whether the streams that the source had when the mirror began have their copies."""
         return self._run.current.position == _LISTED
+
+    def record_bytes_max(self, copy: Topic | None = None) -> int:
+        """Returns the largest entry that a copy accepts, or that a new one would."""
+        if copy is None:
+            return self._config.record_bytes_max
+        return topic_settings.settings_of(copy).limits.record_bytes_max
 
     async def note_listed(self) -> None:
         await self._run.copy_rows((), _LISTED)

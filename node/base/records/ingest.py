@@ -14,7 +14,7 @@ record. A large batch is checked in *runs* of records, between which the caller 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -133,7 +133,8 @@ class BatchLimits:
     """Holds the limits of a topic. Sizes are those of serialized records before compression.
 
     `features` has the bits of its feature level. `checks_headers` is False for records that a node
-    has accepted before, since the broker may have added headers of its own.
+    has accepted before, since the broker may have added headers of its own. With
+    `exempts_compressed`, only `batch_bytes_max` limits the records of a compressed batch.
     """
 
     record_bytes_max: int = 1_048_576
@@ -141,6 +142,13 @@ class BatchLimits:
     features: int = FEATURES_DELIVERED
     checks_headers: bool = True
     requires_keys: bool = False
+    exempts_compressed: bool = False
+
+    def when_compressed(self) -> BatchLimits:
+        """Returns the limits for the records of a compressed batch."""
+        if not self.exempts_compressed:
+            return self
+        return replace(self, record_bytes_max=self.batch_bytes_max)
 
 
 def ingest(batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool) -> Ingested:
@@ -218,6 +226,8 @@ def ingest_steps(
     count = merged.record_count
     state = merged.producer_state
     append = c.Append(c.UNSTAMPED, batch, count, producer_state=state, features=features)
+    if merged.HasField("compressed"):
+        limits = limits.when_compressed()
     check = _RecordCheck(append, limits, allows_protocol_data)
     records = merged.records
     opaque = partial(_opaque_records, batch)

@@ -338,7 +338,10 @@ class KafkaProduce(KafkaModule):
         if len(data) > limits.record_bytes_max:
             return faults  # The batch was refused for its own size, without being decoded.
         with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
-            decoder = self._decoder(data, parse_header(data), target)
+            header = parse_header(data)
+            if header.attributes & CODEC_MASK:
+                limits = limits.when_compressed()
+            decoder = self._decoder(data, header, target)
             for size in decoder.decompression(limits.batch_bytes_max):
                 await self._yield_after(size)
             for index, (size, fault) in enumerate(decoder.examine(limits)):

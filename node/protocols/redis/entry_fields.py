@@ -49,6 +49,9 @@ _parse_json = json.JSONDecoder().decode
 _RECORD_END = MergedEntries(value=[b""], protocol_data=[b""]).SerializeToString()
 # Limits of one step.
 _RUN_FIELDS = 1_024
+# Escaping can make JSON six times as large as its fields. Above this size it may only triple them,
+# because native readers take records of up to 3.5 MiB by default.
+ESCAPED_BYTES_MAX = 3 << 20
 _RUN_BYTES = 16 << 10
 _TEXT_BYTES = 512 << 10  # checked for being UTF-8
 _ESCAPE_BYTES = len(b"\\u0000")
@@ -72,6 +75,7 @@ def record_of(fields: Sequence[bytes]) -> bytes:
 
 def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
     """Like `record_of`, for fields of any size. Avoids JSON that would exceed `bytes_max`."""
+    bytes_max = min(bytes_max, max(ESCAPED_BYTES_MAX, 3 * sum(map(len, fields))))
     body = bytearray(b"{")
     key = None
     for index, field in enumerate(fields):

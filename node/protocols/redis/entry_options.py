@@ -24,7 +24,7 @@ from node.api.redis_streams.entries import (
     pack_id,
 )
 from node.base.work.steps import STEP_US, Steps, slices
-from node.protocols.redis.entry_fields import fitting_record, record_of
+from node.protocols.redis.entry_fields import ESCAPED_BYTES_MAX, fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, parse_integer
 
@@ -140,13 +140,20 @@ class Xadd(NamedTuple):
 
     def completed(self, bytes_max: int) -> Steps[NewEntry]:
         """Returns the whole entry, for a topic that allows records of `bytes_max`."""
-        record = record_of(self.fields) if is_small(self.fields) else None
-        if record is None or len(record) > bytes_max:
-            record = yield from fitting_record(self.fields, bytes_max)
+        record = yield from stored_record(self.fields, bytes_max)
         _, mode, operand, trim = self.entry
         if self.producer:
             operand = yield from digests(self.producer, self.message or _content(self.fields))
         return NewEntry(record, mode, operand, trim)
+
+
+def stored_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
+    """Returns the record that XADD stores, which may still exceed `bytes_max`."""
+    if is_small(fields):
+        record = record_of(fields)
+        if len(record) <= min(bytes_max, ESCAPED_BYTES_MAX):
+            return record
+    return (yield from fitting_record(fields, bytes_max))
 
 
 def is_small(args: Sequence[bytes]) -> bool:

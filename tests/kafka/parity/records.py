@@ -111,6 +111,7 @@ def lenient_produces(probe: BrokerProbe) -> Observations:
         "base offset 5": altered(numbered(3), base_offset=5),
         "wrong highest time": altered(numbered(3), max_timestamp=1),
         "large once decompressed": batch(*[SentRecord(b"a" * 50_000)] * 3, codec="gzip"),
+        "one large compressed record": batch(SentRecord(b"a" * 3_000_000), codec="gzip"),
         "time in the year 2100": batch(SentRecord(time_ms=4_102_444_800_000)),
     }.items():
         result = probe.produce(records)

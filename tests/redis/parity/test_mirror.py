@@ -251,6 +251,7 @@ async def test_a_login_over_tls_and_what_cannot_be_copied(cluster, addresses, tm
 
         def create(password="sesame", **fields):
             address = f"redis://127.0.0.1:{tls_port}"
+            fields.setdefault("options", {"record_bytes_max": str(1 << 20)})
             fields |= {"password": password, "target_namespace": "db4", **login}
             return client.mirrors.create_mirror("secure", address, **fields)
 
@@ -260,7 +261,7 @@ async def test_a_login_over_tls_and_what_cannot_be_copied(cluster, addresses, tm
         plan = {one.name: one.obstacle for one in (await create(dry_run=True)).plan}
         assert plan.keys() == {"cache", "large", "small", "small g"}
         assert [name for name in plan if plan[name]] == ["cache", "large"]
-        larger = await create(dry_run=True, options={"record_bytes_max": str(4 << 20)})
+        larger = await create(dry_run=True, options={})
         assert [one.name for one in larger.plan if one.obstacle] == ["cache"]
         await create()
         status = await until(client, "secure", lambda one: one.problems and one.lag_records == 2)

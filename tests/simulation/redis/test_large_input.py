@@ -175,3 +175,11 @@ def test_ids_that_a_batch_lacks_cost_no_search_of_their_own(monkeypatch):
         assert search.call_count == 2
 
     with_redis.run(scenario, nodes=1)
+
+
+@pytest.mark.longer
+@with_redis(nodes=1)
+async def test_escaping_does_not_put_an_entry_beyond_the_reach_of_native_readers(cluster):
+    await cluster.connect().call("XADD", "s", "*", "data", bytes(900_000))
+    async with await ClusterBackend(cluster).connect() as native:
+        assert await values(native, "s") == [b""]

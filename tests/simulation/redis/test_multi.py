@@ -47,7 +47,7 @@ def test_exec_replies_as_if_its_commands_ran_in_order(monkeypatch):
 async def test_a_failed_transaction_acknowledges_and_deletes_nothing(cluster):
     client = cluster.connect()
     await deliver(client, 1)
-    too_large = ["XADD", "out", "*", "value", bytes(1 << 20)]
+    too_large = ["XADD", "out", "*", "value", bytes(16 << 20)]
     reply = await client.multi(["XACK", "in", "g", 1], ["XDEL", "in", 1], ADD, too_large)
     assert str(reply).startswith("EXECABORT Transaction discarded because of: the entry has")
     *lengths, pending = await client.pipeline(

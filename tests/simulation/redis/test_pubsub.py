@@ -153,7 +153,7 @@ async def test_exec_publishes_after_its_writes_and_not_after_a_failure(cluster):
     assert await reader.call("XLEN", "s") == 1
     assert await done == [1, b"1-0", 1]
     listener.pushes()
-    failed = await client.multi(publish, ["XADD", "s", "*", "f", bytes(2 << 20)])
+    failed = await client.multi(publish, ["XADD", "s", "*", "f", bytes(16 << 20)])
     assert str(failed).startswith("EXECABORT")
     assert listener.pushes() == []
 

@@ -18,6 +18,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.protocols.redis.entry_ids import format_id
+from node.protocols.redis.entry_options import stored_record
 from node.protocols.redis.names import name_of
 from node.protocols.sources.redis import replies
 from node.protocols.sources.redis.link import Link
@@ -78,12 +79,12 @@ class RedisSource:
             yield RedisMirror(run, link, sink, self._api.work)
 
 
-def _record_bytes_max(config: pb.MirrorConfig) -> int | None:
+def _record_bytes_max(config: pb.MirrorConfig) -> int:
     if unknown := sorted(set(config.options) - {_SIZE_OPTION}):
         text = f"a Redis source has no option {unknown[0][:100]!r}, only {_SIZE_OPTION}"
         raise bad_request("config.options", text)
     if (value := config.options.get(_SIZE_OPTION)) is None:
-        return None
+        return BYTES_LIMIT
     is_number = value.isdecimal() and len(value) < 10
     if not (is_number and _RECORD_BYTES_MIN <= int(value) <= BYTES_LIMIT):
         text = f"{_SIZE_OPTION} must be a number from {_RECORD_BYTES_MIN} to {BYTES_LIMIT}"
@@ -168,7 +169,7 @@ async def _check_sizes(
     """Raises StreamBlocked if an entry is too large. Returns False if the time ran out first."""
     next_id = 0
     page_size = FIRST_PAGE_ENTRIES
-    bytes_max = mirror.sink.limits.record_bytes_max
+    bytes_max = mirror.sink.record_bytes_max()
     while view.length and next_id <= min(view.last_id, ID_MAX):
         if not reading.left_s():
             return False
@@ -180,7 +181,7 @@ async def _check_sizes(
             overhead = _FIELD_OVERHEAD_BYTES_MAX * len(entry.fields)
             may_be_too_large = sum(map(len, entry.fields)) + overhead > bytes_max
             if may_be_too_large:
-                record = await mirror.work.run(replies.stored_record(entry.fields, bytes_max))
+                record = await mirror.work.run(stored_record(entry.fields, bytes_max))
                 if len(record) > bytes_max:
                     raise StreamBlocked(too_large(entry.id, len(record), bytes_max))
         if len(page) < page_size:

@@ -13,10 +13,7 @@ from typing import Any, NamedTuple
 from redis.exceptions import ResponseError
 
 from node.api.redis_streams.entries import pack_id
-from node.base.work.steps import Steps
-from node.protocols.redis.entry_fields import fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
-from node.protocols.redis.entry_options import is_small
 from node.protocols.sources.redis.link import Command
 from node.v1 import stream_copy_pb2 as pb
 
@@ -156,16 +153,6 @@ def checked(reply: Any) -> Any:
     if isinstance(reply, ResponseError):
         raise StreamBlocked(f"Redis has refused to describe it: {str(reply)[:300]}")
     return reply
-
-
-def stored_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
-    """Returns the record that XADD would store, which may still exceed `bytes_max`."""
-    if is_small(fields):
-        record = record_of(fields)
-        if len(record) <= bytes_max:
-            yield 5 + len(fields)  # the estimated cost in microseconds
-            return record
-    return (yield from fitting_record(fields, bytes_max))
 
 
 def shown(name: bytes) -> str:

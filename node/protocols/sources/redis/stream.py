@@ -29,9 +29,11 @@ from node.api.mirrors.stream_sink import (
 )
 from node.api.redis_streams.entries import ID_MAX, pack_id, unpack_id
 from node.base.records.batches import batch_of
+from node.base.records.ingest import BYTES_LIMIT
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
 from node.protocols.redis.entry_ids import format_id, parse_id
+from node.protocols.redis.entry_options import stored_record
 from node.protocols.redis.group_names import CONSUMER_NAME_BYTES_MAX
 from node.protocols.redis.names import KEY_BYTES_MAX, name_of
 from node.protocols.sources.redis import replies
@@ -265,7 +267,7 @@ class StreamCopier:
         """Lets the copy detect a replaced stream, by comparing the entries that it has already."""
         copied = {entry.id: entry.fields for entry in entries if entry.id <= self.last_id}
         for entry_id, fields in copied.items():
-            record = await self.mirror.work.run(replies.stored_record(fields, self._bytes_max))
+            record = await self.mirror.work.run(stored_record(fields, self._bytes_max))
             part.known_ids += pack_id(entry_id)
             part.known_checksums.append(crc32(record))
 
@@ -283,14 +285,15 @@ class StreamCopier:
 
     @property
     def _bytes_max(self) -> int:
-        return self.mirror.sink.limits.record_bytes_max
+        return self.mirror.sink.record_bytes_max(self._topic)
 
     def _records(self, entries: list[Entry]) -> Steps[dict[int, bytes]]:
         """Returns the records of the first entries that fit into a batch, by id."""
         records = dict[int, bytes]()
         room = _PAGE_BYTES
         for entry in entries:
-            record = yield from replies.stored_record(entry.fields, self._bytes_max)
+            record = yield from stored_record(entry.fields, self._bytes_max)
+            yield 5 + len(entry.fields)  # the estimated cost in microseconds
             if records and len(record) > min(room, self._bytes_max):
                 break
             if len(record) > self._bytes_max:
@@ -452,7 +455,8 @@ def stream_blocker(key: bytes, view: StreamView) -> str:
 
 
 def too_large(entry_id: int, size: int, bytes_max: int) -> str:
-    return (
-        f"entry {format_id(entry_id).decode()} needs {size} bytes, and the limit is {bytes_max};"
-        " delete it, or create the mirror with a higher option record_bytes_max"
-    )
+    remedy = "delete it"
+    if size <= BYTES_LIMIT:
+        remedy += ", or create the mirror with a higher option record_bytes_max"
+    entry = format_id(entry_id).decode()
+    return f"entry {entry} needs {size} bytes, and the limit is {bytes_max}; {remedy}"

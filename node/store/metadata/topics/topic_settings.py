@@ -171,6 +171,8 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
             config.batch_bytes_max,
             features_at(config.feature_level),
             requires_keys=config.compaction,
+            # Kafka's topics have this batch limit, and Kafka limits a batch only as it was sent.
+            exempts_compressed=config.batch_bytes_max == BYTES_LIMIT,
         ),
         machine=commands.Settings(
             version,
