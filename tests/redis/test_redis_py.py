@@ -130,3 +130,17 @@ async def test_acknowledgements_and_positions_survive_killing_every_node(
         client.connection_pool.disconnect()
         assert _group_state(client, key) == before
     assert a.xreadgroup("workers", "bob", {key: ">"}) == [[key.encode(), [(ids[3], FIELDS)]]]
+
+
+def test_entries_and_messages_may_have_nearly_16_mib(clients, key):
+    sender, receiver, _ = clients
+    large = b"x" * ((16 << 20) - 100)
+    sender.xadd(key, {"value": large})
+    ((_, fields),) = receiver.xrange(key)
+    with receiver.pubsub() as listener:
+        listener.subscribe(key)
+        assert listener.get_message(timeout=10)["type"] == "subscribe"
+        assert sender.publish(key, large) == 1
+        published = listener.get_message(timeout=10)["data"]
+    assert [fields[b"value"] == large, published == large] == [True, True]
+    sender.delete(key)
