@@ -65,6 +65,7 @@ from cluster.readiness import Readiness
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
+from cluster.space import NotEnoughSpace, Purpose, SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
 from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfers
@@ -89,6 +90,7 @@ __all__ = [
     "Membership",
     "MistakenFounding",
     "NotAMember",
+    "NotEnoughSpace",
     "NotLeader",
     "PeerCalls",
     "PeerError",
@@ -96,11 +98,13 @@ __all__ = [
     "Platform",
     "ProposalLost",
     "ProposalOutcomeUnknown",
+    "Purpose",
     "RaftOptions",
     "RaftRefused",
     "RandomSource",
     "RecoveryRefused",
     "SavedTime",
+    "SpaceAccount",
     "Throttled",
     "TokenBucket",
     "Transfer",
@@ -406,6 +410,11 @@ class Cluster:
     def set_avoids_leadership(self, avoids_leadership: bool) -> None:
         """Sets whether this node should avoid leadership. A draining node always does."""
         self.host.set_avoids_leadership(avoids_leadership or self._draining)
+
+    @property
+    def space(self) -> SpaceAccount:
+        """The reservations on this node's disk."""
+        return self.host.space
 
     def set_disk_full(self, disk_full: bool) -> None:
         """Sets whether this node has too little disk space to accept records."""

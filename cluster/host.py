@@ -57,6 +57,7 @@ from cluster.raft.state import RaftOptions, RandomSource
 from cluster.running_clock import RunningClock
 from cluster.salvaged import SalvageMarks
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
+from cluster.space import SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
 from cluster.turn import GROUP_BYTES, ROW_BYTES, Outbox, TurnBatch
@@ -126,6 +127,7 @@ class Host:
             engine, self.calls, self._tasks, self.groups, self.peers.node_of, self._stop_group
         )
         self._intake = Intake(engine, self.peers, room_bytes_min=options.room_bytes_min)
+        self.space = SpaceAccount(engine, room_bytes_min=options.room_bytes_min)
         self._build_catch_ups()
 
     def _build_catch_ups(self) -> None:

@@ -73,6 +73,8 @@ class DiskWatch:
     hand_over: Callable[[], Awaitable[None]]
     set_avoids_leadership: Callable[[bool], None]
     set_disk_full: Callable[[bool], None]
+    # The space that catch-ups and moves have reserved in the account of cluster/space.py.
+    incoming_bytes: Callable[[], int] = int
     set_aside: SetAsideData = field(default_factory=lambda: SetAsideData(None))
     encryption: Encryption | None = None
 
@@ -95,17 +97,18 @@ class DiskWatch:
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
-        if not self.full and self.free_bytes < self.disk_free_bytes_min:
+        unreserved_bytes = self.free_bytes - self.incoming_bytes()
+        if not self.full and unreserved_bytes < self.disk_free_bytes_min:
             self.full = True
             self.set_disk_full(True)
             self.set_avoids_leadership(True)
             logger.error(
                 "the disk has %d bytes free, less than %d: this node refuses records",
-                self.free_bytes,
+                unreserved_bytes,
                 self.disk_free_bytes_min,
             )
             await self.hand_over()
-        elif self.full and self.free_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
+        elif self.full and unreserved_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
             self.set_disk_full(False)
             logger.warning(
