@@ -217,8 +217,8 @@ test-activemq: setup ## Test OpenWire and STOMP with real clients and Spring (ne
 	$(PYTEST_REAL_NODES) --ignore tests/activemq/parity tests/activemq
 	ACTIVEMQ_PARITY_SEEDS=0..4 $(PYTEST) tests/activemq/parity/test_deployments.py
 
-# ActiveMQ is installed from Maven Central.
-test-activemq-parity: setup ## Compare JMS and STOMP scenarios, random selectors and deployments with ActiveMQ (needs Java and Maven)
+# ActiveMQ is installed from Maven Central, and RabbitMQ for its STOMP plugin from conda-forge.
+test-activemq-parity: setup ## Compare JMS and STOMP scenarios, random selectors and deployments with ActiveMQ (needs Java, Maven and micromamba)
 	$(MAKE) --no-print-directory -C tests/activemq programs
 	$(PY) -m pytest -q tests/activemq/parity
 

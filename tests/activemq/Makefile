@@ -1,11 +1,13 @@
 # Builds and lints the client programs that `make test-activemq` runs. Needs Java, Maven and Node.js.
 
+PY ?= ../../.venv/bin/python
 MAVEN := mvn --batch-mode --quiet
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
 JAVAC := javac -J-XX:TieredStopAtLevel=1 -encoding UTF-8 --release 17 -proc:none -Xlint:all,-path,-classfile -Werror
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
+DJANGO := ../../.cache/programs/django/.installed
 POMS := java/pom.xml ../../bench/compare/activemq/pom.xml
 SOURCES := $(wildcard java/src/*.java)
 # ActiveMQ 6 has its API in the package jakarta.jms, and ActiveMQ 5 in javax.jms.
@@ -14,10 +16,15 @@ APIS := jakarta javax
 .PHONY: programs java-programs lint format clean
 .SECONDARY:
 
-programs: $(INSTALLED) java-programs build/deployments/classes/.compiled
+programs: $(DJANGO) $(INSTALLED) java-programs build/deployments/classes/.compiled
 
 $(INSTALLED): javascript/package.json javascript/package-lock.json
 	cd javascript && npm ci --no-audit --no-fund --ignore-scripts
+	touch $@
+
+$(DJANGO): django-requirements.txt
+	rm -rf $(@D)
+	$(PY) -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --target $(@D) -r $<
 	touch $@
 
 java-programs: $(APIS:%=build/%/classes/.compiled)

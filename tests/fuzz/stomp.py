@@ -108,7 +108,7 @@ class _Echo:
         self._receivers.append(receiver)
         if options.is_browser:
             receiver.browsed()
-        methods = ("wake", "close", "tag_of", "settle")
+        methods = ("wake", "close", "holds", "tag_of", "settle")
         return SimpleNamespace(unacknowledged=1, **dict.fromkeys(methods, self._one))
 
     def _one(self, *_: object, **__: object) -> int:
@@ -118,7 +118,7 @@ class _Echo:
         await asyncio.sleep(0.001)
 
     begin = rollback = resume = _one
-    create_temporary = remove_durable = commit = flush = close = _wait
+    create_temporary = remove_durable = remove_shared = commit = flush = close = _wait
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.exchange_rights import dead_letter_rights
+from node.api.access.exchange_rights import dead_letter_rights, exchange_right
 from node.api.access.queue_rights import declaring, naming_subscriptions, with_chosen_name
 from node.api.access.rules import CREATE_TOPIC, DELETE_TOPIC, denied, missing_right
 from node.api.admin.service import AdminService
@@ -255,6 +255,17 @@ class DestinationApi:
         """Returns whether every queue's leader understands DEFAULT_TARGET_PREFIX."""
         return self._catalog.counters.machine_version >= features.DEAD_LETTER_OUTCOMES
 
+    def has_exchange(self, namespace: str, name: str) -> bool:
+        return self._catalog.exchange(namespace, name) is not None
+
+    async def find_exchange(self, name: str, context: RequestContext) -> bool:
+        """Returns whether an exchange exists, to a caller who may consume from it."""
+        with AS_REFUSALS, await self._admission.admit("Consume", context) as ticket:
+            needed = exchange_right(Action.CONSUME, context.namespace, name)
+            await self._admission.authorize(ticket, None, lambda *_: (needed,))
+        await self.catch_up(context)
+        return self.has_exchange(context.namespace, name)
+
     # --- sending ---------------------------------------------------------------------------------
 
     def queue_target(self, namespace: str, name: str) -> SendTarget | None:
@@ -353,7 +364,9 @@ class DestinationApi:
                 await self._add_member(queue, subscriber, name, context)
         return topic
 
-    async def open_subscriber(self, subscriber: Subscriber, context: RequestContext) -> NamedQueue:
+    async def open_subscriber(
+        self, subscriber: Subscriber, context: RequestContext, settings: QueueConfig | None = None
+    ) -> NamedQueue:
         """Returns the subscriber's queue, and adds missing members. An existing queue is kept."""
         if (queue := await self.find_queue(subscriber.name, context)) is None:
             start = StartPosition()
@@ -365,8 +378,14 @@ class DestinationApi:
                 subscriber,
                 topics=tuple(self._allowed_part(one, context) for one in subscriber.topics),
             )
-            spec = _subscriber_spec(allowed, "" if subscriber.has_members else topic, start)
+            spec = _subscriber_spec(
+                allowed, "" if subscriber.has_members else topic, start, settings
+            )
             needed = self._subscriber_rights(subscriber, context)
+            if settings is not None and settings.HasField("dead_letter_exchange"):
+                # The queue would go on forwarding after its creator has lost `consume`.
+                needed.append(Permission(Action.ADMIN, topic))
+                needed += dead_letter_rights(self._catalog, context.namespace, settings)
             queue = await self._declare_audited(subscriber.name, spec, needed, context)
         await self.add_members(subscriber.name, context)
         return queue
@@ -667,9 +686,11 @@ def _holding_spec(topic: Topic) -> QueueSpec:
     )
 
 
-def _subscriber_spec(subscriber: Subscriber, topic: str, start: StartPosition) -> QueueSpec:
+def _subscriber_spec(
+    subscriber: Subscriber, topic: str, start: StartPosition, settings: QueueConfig | None = None
+) -> QueueSpec:
     is_durable = subscriber.name.startswith(DURABLE_PREFIX)
-    config = _subscription_config(subscriber.name, has_groups=not is_durable)
+    config = _subscription_config(subscriber.name, settings, has_groups=not is_durable)
     if subscriber.selector:
         config.selector = subscriber.selector
     return QueueSpec(

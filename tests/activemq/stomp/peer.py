@@ -14,7 +14,7 @@ PATIENCE_S = 30
 
 
 class Rejected(Exception):
-    """Reports an ERROR frame."""
+    """Reports an ERROR frame, or the end of the connection."""
 
 
 class Peer(stomp.ConnectionListener):
@@ -34,13 +34,29 @@ class Peer(stomp.ConnectionListener):
 
     on_error = on_receipt
 
+    def on_disconnected(self) -> None:
+        self._answers.put(None)
+
+    def is_served(self) -> bool:
+        """Returns whether the broker still answers, whatever errors it has sent."""
+        with suppress(NotConnectedException, OSError):
+            self.connection.begin(receipt="served")
+            while answer := self._answers.get(timeout=PATIENCE_S):
+                if answer.cmd == "RECEIPT":
+                    return True
+        return False
+
     def call(self, method: str, *arguments, **named):
         receipt = f"r{next(self._numbers)}"
         result = getattr(self.connection, method)(*arguments, receipt=receipt, **named)
         answer = self._answers.get(timeout=PATIENCE_S)
-        assert answer.headers.get("receipt-id") == receipt, answer
-        if answer.cmd == "ERROR":
+        if answer is None:
+            if method == "disconnect":  # stomp.py reports this before the receipt.
+                return result
+            raise Rejected("the connection has closed")
+        if answer.cmd == "ERROR":  # RabbitMQ's has no receipt-id.
             raise Rejected(answer.headers["message"])
+        assert answer.headers["receipt-id"] == receipt, answer
         return result
 
     def send(self, destination: str, *bodies: str | bytes, **headers) -> None:

@@ -1,9 +1,13 @@
-"""Runs stomp.py and stompjs with default settings against three nodes."""
+"""Runs stomp.py, stompjs and two Django libraries with default settings against three nodes."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import ssl
+import subprocess
+import sys
 
 import pika
 import pytest
@@ -15,6 +19,7 @@ from node.local_cluster import LocalCluster
 from tests.activemq.stomp.peer import Peer, peers
 from tests.activemq.stomp.scenarios import SCENARIOS, work_queue
 from tests.activemq.stomp.stompjs import SCENARIO_COUNT, passed_scenarios
+from tests.operations.programs import CACHE
 
 
 @pytest.fixture
@@ -37,6 +42,21 @@ def test_stomp_py_over_websocket(cluster, name) -> None:
 @pytest.mark.parametrize("url", ["stomp_url", "stomp_websocket_url"])
 def test_stompjs(cluster, url) -> None:
     assert passed_scenarios(getattr(node, url) for node in cluster.nodes.values()) == SCENARIO_COUNT
+
+
+@pytest.mark.parametrize("library", ["django_stomp", "django_outbox_pattern"])
+def test_django(cluster, connect, name, tmp_path, library) -> None:
+    creator = connect()
+    creator.subscribe(f"/queue/{name}.existing")
+    creator.close()
+    arguments = (library, cluster.nodes[1].stomp_endpoint, name, tmp_path / "database")
+    output = subprocess.check_output(
+        [sys.executable, "-m", "tests.activemq.stomp.django_application", *arguments],
+        env=os.environ | {"PYTHONPATH": str(CACHE / "django")},
+        timeout=120,
+    )
+    received = json.loads(output)
+    assert received == {kind: [0, 1, 2] for kind in ("existing queue", "topic", *received)}
 
 
 def test_messages_cross_to_and_from_amqp(cluster, connect, name) -> None:

@@ -29,7 +29,6 @@ async def test_an_option_that_cannot_be_honoured_refuses_the_link(cluster):
         ("q?" + 2_000 * "&", Condition.INVALID_FIELD),
         ("q?consumer.selector=n%3D1", Condition.NOT_IMPLEMENTED),
         ("q?consumer.browser=true", Condition.NOT_IMPLEMENTED),
-        ("topic://t?consumer.retroactive=true", Condition.NOT_IMPLEMENTED),
     ):
         with ends("link", condition):
             await session.receiver(address)

@@ -1,5 +1,8 @@
 """Runs the STOMP servers on simulated nodes."""
 
+import asyncio
+
+from tests.simulation.events.harness import events, native
 from tests.simulation.harness import simulated
 from tests.simulation.protocol_servers import ProtocolCluster
 from tests.simulation.stomp.client import StompClient
@@ -20,6 +23,14 @@ class StompCluster(ProtocolCluster):
             await client.upgrade()
         await client.open(version, **headers)
         return client
+
+    async def ignored(self, who=native, **resource):
+        """Returns the settings of a queue, topic or exchange that the event log calls ignored."""
+        await asyncio.sleep(2)  # Events are written in the background, and some must not be.
+        found = await events(
+            self.nodes[1].services.api, who, operation="IgnoredSetting", **resource
+        )
+        return sorted(event.detail.removesuffix(" has no effect") for event in found)
 
 
 with_stomp = simulated(kind=StompCluster, nodes=1)

@@ -162,7 +162,9 @@ async def test_a_transaction_does_not_commit_without_a_rejected_frame(cluster):
     client = await cluster.connect()
     client.send("BEGIN", transaction="t")
     client.send("SEND", b"good", destination="/queue/a", transaction="t")
-    client.send("SEND", b"bad", destination="/queue/a", transaction="t", expires="soon")
+    client.send(
+        "SEND", b"bad", destination="/queue/a", transaction="t", expires="soon", receipt="rejected"
+    )
     with pytest.raises(StompFailure, match="rolled back"):
         await client.call("COMMIT", transaction="t")
     assert await left_in(cluster, "/queue/a") == []
@@ -301,8 +303,7 @@ async def test_a_queue_with_auto_delete_goes_with_its_last_consumer(cluster):
     sender = await cluster.connect(1)
     await sender.publish("/queue/existing", b"kept")
     for queue in ("existing", "ActiveMQ.DLQ"):
-        with pytest.raises(StompFailure, match="another value of auto_delete"):
-            await subscribed(queue, 2)
+        (await subscribed(queue, 2)).drop()
     for number in range(4):  # Each reconnection races with the deletion.
         client = await subscribed("session", number % 3 + 1)
         await sender.publish("/queue/session", b"reply")

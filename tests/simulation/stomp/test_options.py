@@ -1,6 +1,7 @@
-"""Checks that the headers of ActiveMQ and RabbitMQ that affect delivery are honoured or refused."""
+"""Checks that the headers of ActiveMQ and RabbitMQ are honoured or reported."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -14,26 +15,78 @@ async def arriving(client):
 
 
 @with_stomp(nodes=1)
-async def test_what_cannot_be_honoured_is_refused(cluster):
-    client = await cluster.connect()
-    for destination, headers, text in (
-        ("/topic/t", {"activemq.retroactive": "true"}, "retroactive"),
-        ("/queue/q,/topic/t", {"activemq.maximumPendingMessageLimit": 5}, "maximumPending"),
-        ("/topic/t", {"durable": "true", "auto-delete": "false"}, "durable"),
-        ("/topic/t", {"x-queue-name": "shared"}, "x-queue-name"),
-        ("/topic/t", {"x-message-ttl": 5}, "x-message-ttl"),
-        ("/queue/q", {"exclusive": "true"}, "exclusive"),
-        ("/queue/q", {"activemq.priority": 128}, "activemq.priority is not a 8-bit"),
-        ("/exchange/amq.topic/key", {}, "not supported"),
-        ("/amq/queue/q", {}, "not supported"),
+async def test_what_cannot_be_honoured_is_reported_once(cluster):
+    unsupported = {"retroactive": "true", "maximumPendingMessageLimit": 5}
+    of_rabbitmq = {"durable": "true", "x-queue-name": "shared", "x-message-ttl": 5}
+    invalid = {"x-priority": 2**40, "prefetch-count": -1, "exclusive": "true"}
+    invalid |= {"activemq.priority": 128, "activemq.selector": "a ="}
+    first, second = await cluster.connect(), await cluster.connect()
+    for client in (first, second):
+        await client.subscribe("/topic/t", activemq=unsupported, auto_delete="false", **of_rabbitmq)
+    await first.subscribe("/queue/q", activemq=unsupported, **invalid)
+    await first.publish("/queue/q,/topic/t", b"m")
+    assert (await arriving(first), await arriving(second)) == ([b"m", b"m"], [b"m"])
+    assert await cluster.ignored(topic="t") == sorted(unsupported | of_rabbitmq)
+    assert await cluster.ignored(queue="q") == sorted(invalid)
+
+
+@with_stomp(nodes=1)
+async def test_a_refused_send_without_a_receipt_closes_where_an_original_would(cluster):
+    for destination, headers, closes in (
+        ("/queue/missing.*", {}, True),
+        ("/queue/", {}, True),
+        ("/queue/q", {"priority": "high"}, True),
+        ("/queue/q", {"AMQ_SCHEDULED_DELAY": "soon"}, True),
+        ("/queue/q", {"transaction": "unknown"}, False),
+        ("/remote-temp-queue/ID:gone:1", {}, False),
     ):
-        with pytest.raises(StompFailure, match=text):
-            await client.subscribe(destination, **headers)
-    with pytest.raises(StompFailure, match="no queue matches"):
-        await client.publish("/queue/missing.*", b"refused")
-    await client.subscribe("/queue/q", activemq={"retroactive": "true"})
-    await client.publish("/queue/q", b"kept")
-    assert await arriving(client) == [b"kept"]
+        client = await cluster.connect()
+        with pytest.raises(StompFailure):
+            await client.publish(destination, b"answered", **headers)
+        client.send("SEND", b"unanswered", destination=destination, **headers)
+        with pytest.raises(StompFailure) if closes else nullcontext():
+            await client.call("BEGIN", transaction="t")
+        assert len(client.errors) == 2
+
+
+@with_stomp(nodes=1)
+async def test_the_message_id_is_enough_to_settle(cluster):
+    for version, header in (("1.1", "message-id"), ("1.2", "id")):
+        client = await cluster.connect(version=version)
+        await client.publish("/queue/q", b"a", b"b")
+        await client.subscribe("/queue/q", "client", prefetch_count=1)
+        for command in ("NACK", "ACK"):
+            (message,) = await client.take()
+            await client.call(command, **{header: message["message-id"]})
+        await client.call("DISCONNECT")
+    assert await left_in(cluster, "/queue/q") == []
+
+
+@with_stomp(nodes=1)
+async def test_rabbitmqs_durable_subscription_is_shared_and_lasts_until_it_is_removed(cluster):
+    durable = {"durable": "true", "auto-delete": "false", "x-queue-name": "billing"}
+    first, second = await cluster.connect(), await cluster.connect()
+    await first.subscribe("/topic/t", x_max_length=2, **durable)
+    await first.call("UNSUBSCRIBE", id="s")
+    await first.publish("/topic/t", b"evicted", b"a", b"b")
+    await first.subscribe("/topic/t", **durable)
+    assert await arriving(first) == [b"a", b"b"]
+    await second.subscribe("/topic/t", **durable)
+    await first.publish("/topic/t", b"once")
+    assert await arriving(first) + await arriving(second) == [b"once"]
+    for client in (first, second):
+        await client.call("UNSUBSCRIBE", id="s", **durable)
+    await first.publish("/topic/t", b"missed")
+    await first.subscribe("/topic/t", x_expires=1_000, **durable)
+    assert await arriving(first) == []
+
+    await second.subscribe("/topic/t")
+    await first.call("DISCONNECT")
+    directory = cluster.nodes[1].services.api.destinations.directory
+    assert directory.queue("default", "durable::billing:t")
+    await cluster.until(lambda: not directory.queue("default", "durable::billing:t"), "expiry")
+    await second.publish("/topic/t", b"The topic stays.")
+    assert await arriving(second) == [b"The topic stays."]
 
 
 @with_stomp(nodes=1)
@@ -68,30 +121,11 @@ async def test_other_names_of_a_messages_fields_take_effect(cluster):
     await client.publish(queue, b"urgent", priority=0, JMSPriority=9)
     await client.publish(queue, b"kept", expires=1, JMSExpiration=0)
     await client.publish(queue, b"expired", JMSExpiration=1, JMSDeliveryMode="PERSISTENT")
-    with pytest.raises(StompFailure, match="JMSDeliveryMode"):
-        await client.publish(queue, b"refused", JMSDeliveryMode="often")
+    await client.publish(queue, b"odd", JMSDeliveryMode="often", JMSPriority="high")
     await client.subscribe("/queue/ActiveMQ.DLQ")
     (dead,) = await client.take()
     assert (dead.body, dead["original-destination"]) == (b"expired", queue)
-    assert await left_in(cluster, queue) == [b"urgent", b"plain", b"kept"]
-
-
-@with_stomp(nodes=1)
-async def test_a_subscription_is_refused_if_its_queue_has_other_settings(cluster):
-    client = await cluster.connect()
-    for number, settings in enumerate(
-        (
-            {"x-message-ttl": 0},
-            {"x-max-length": 5},
-            {"x-dead-letter-exchange": ""},
-            {"x-queue-type": "stream", "x-max-age": "1D"},
-        )
-    ):
-        for headers in (settings, settings, {}):
-            await client.subscribe(f"/queue/q{number}", **headers)
-        await client.subscribe("/queue/plain")
-        with pytest.raises(StompFailure, match="exists with another value"):
-            await client.subscribe("/queue/plain", **settings)
+    assert await left_in(cluster, queue) == [b"urgent", b"plain", b"kept", b"odd"]
 
 
 @with_stomp(nodes=1)

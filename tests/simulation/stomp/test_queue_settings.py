@@ -6,7 +6,6 @@ import pytest
 
 from node.protocols.amqp.arguments import declared_arguments
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.stomp.client import StompFailure
 from tests.simulation.stomp.harness import with_stomp
 from tests.simulation.stomp.test_messages import left_in
 
@@ -59,41 +58,26 @@ async def test_the_headers_read_back_as_arguments(cluster):
 
 
 @with_stomp
-async def test_an_invalid_setting_fails_a_subscription_but_is_only_a_property_of_a_message(cluster):
-    for value in ("soon", -1, 0, 2**62):
-        client = await cluster.connect()
-        with pytest.raises(StompFailure, match="x-expires"):
-            await client.subscribe("/queue/q", **{"x-expires": value})
-    assert not exists(cluster, "q")
-    await client.publish("/queue/q", b"kept", **{"x-expires": "soon"})
-    await client.subscribe("/queue/q")
-    assert (await client.take())[0]["x-expires"] == "soon"
+async def test_an_invalid_header_is_ignored_with_those_that_discard_messages(cluster):
+    client = await cluster.connect()
+    valid = {"x-max-length": 1, "x-max-priority": 3}
+    await client.publish("/queue/q", b"a", b"b", x_expires="soon", **valid)
+    await client.subscribe("/queue/q", x_expires=2**62, x_queue_type="lazy", **valid)
+    assert [message["x-expires"] for message in await client.take(2)] == ["soon", "soon"]
+    assert await cluster.ignored(queue="q") == ["x-expires", "x-max-length", "x-queue-type"]
 
 
 @with_stomp(nodes=1)
-async def test_a_connections_first_send_is_refused_if_its_queue_has_other_settings(cluster):
-    creator, sender = await cluster.connect(), await cluster.connect()
-    await creator.publish("/queue/q", b"first", **{"x-message-ttl": 60_000})
-    for header, value, setting in (
-        ("x-max-length", 1, "length_max"),
-        ("x-message-ttl", 90_000, "message_ttl_ms"),
-        ("x-message-ttl", 0, "message_ttl_ms"),
-        ("x-dead-letter-exchange", "", "dead_letter_exchange"),
-        ("x-queue-type", "stream", "stream"),
-        ("x-queue-type", "quorum", "x-queue-type"),
-        ("x-expires", 5_000, "idle_expiry_ms"),
-        ("auto-delete", "true", "auto_delete"),
-    ):
-        with pytest.raises(StompFailure, match=f"another value of {setting}"):
-            await sender.publish("/queue/q", b"refused", **{header: value})
-    await sender.publish("/queue/q", b"equal", **{"x-message-ttl": 60_000, "auto-delete": "false"})
-    await sender.publish("/queue/q", b"later", **{"x-max-length": 1})
-    assert await left_in(cluster, "/queue/q") == [b"first", b"equal", b"later"]
-
-    await creator.subscribe("/queue/session", **{"auto-delete": "true"})
-    await sender.publish("/queue/session", b"reply", **{"x-expires": 5_000})
-    await creator.publish("/queue/session", b"own", **{"x-max-length": 1})
-    assert await creator.bodies(2) == [b"reply", b"own"]
+async def test_a_send_reaches_a_queue_with_other_settings_and_does_not_change_it(cluster):
+    client = await cluster.connect()
+    await client.publish("/queue/q", b"m", b"m", x_message_ttl=60_000)
+    assert await cluster.ignored() == []
+    others = {"x-max-length": 1, "x-message-ttl": 0, "x-dead-letter-exchange": ""}
+    others |= {"x-queue-type": "stream", "x-expires": 1, "auto-delete": "true"}
+    for header, value in others.items():
+        await client.publish("/queue/q", b"m", **{header: value})
+    assert await cluster.ignored(queue="q") == sorted(others)
+    assert await left_in(cluster, "/queue/q") == 8 * [b"m"]
 
 
 @with_stomp(nodes=1)
@@ -107,37 +91,24 @@ async def test_a_time_to_live_that_the_queue_lacks_applies_to_the_message(cluste
 
 
 @with_stomp(nodes=1)
-async def test_a_subscription_needs_a_queue_that_behaves_as_it_asks(cluster):
+async def test_a_subscription_reports_the_settings_that_its_queue_lacks(cluster):
     client = await cluster.connect()
     for number, (created, wanted, missing) in enumerate(
         (
             ({}, {"x-max-priority": 10, "x-queue-type": "quorum"}, None),
             ({"x-max-priority": 3}, {"x-max-priority": 3}, None),
-            ({"x-max-priority": 3}, {"x-max-priority": 4}, "priority_max"),
+            ({"x-max-priority": 3}, {"x-max-priority": 4}, "x-max-priority"),
             ({"x-queue-type": "quorum"}, {"x-queue-type": "quorum"}, None),
             ({"x-queue-type": "classic"}, {"x-queue-type": "quorum"}, "x-queue-type"),
             ({"x-queue-type": "stream"}, {"x-queue-type": "quorum"}, "x-queue-type"),
-            ({}, {"auto-delete": "true"}, "auto_delete"),
-            ({}, {"x-expires": 9_000}, "idle_expiry_ms"),
-            ({"x-expires": 5_000}, {"x-expires": 9_000}, "idle_expiry_ms"),
+            ({}, {"auto-delete": "true"}, "auto-delete"),
+            ({}, {"x-expires": 9_000}, "x-expires"),
+            ({"x-expires": 5_000}, {"x-expires": 9_000}, "x-expires"),
             ({"x-expires": 5_000}, {"auto-delete": "true"}, None),
         )
     ):
         queue = f"/queue/q{number}"
         await client.publish(queue, b"first", **created)
-        if missing:
-            with pytest.raises(StompFailure, match=f"another value of {missing}"):
-                await client.subscribe(queue, **wanted)
-        else:
-            await client.subscribe(queue, **wanted)
-            assert await client.bodies(1) == [b"first"]
-
-
-@with_stomp(nodes=1)
-async def test_an_invalid_header_fails_a_send_that_configures_a_queue(cluster):
-    client = await cluster.connect()
-    headers = {"x-max-length": 1, "x-expires": "soon"}
-    await client.publish("/topic/t", b"accepted", **headers)
-    with pytest.raises(StompFailure, match="x-expires"):
-        await client.publish("/queue/q", b"refused", **headers)
-    assert not exists(cluster, "q")
+        await client.subscribe(queue, x_stream_offset="first", **wanted)
+        assert await client.bodies(1) == [b"first"]
+        assert await cluster.ignored(queue=f"q{number}") == ([missing] if missing else [])

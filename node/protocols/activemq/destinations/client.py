@@ -20,18 +20,19 @@ from node.api.queues.ledger import enlist
 from node.api.queues.named_queues import QueueLocked
 from node.api.transactions.buffer import TransactionBudget
 from node.base.filters.selector import Selector, SelectorError, admit_selector
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.activemq.destinations import management
-from node.protocols.activemq.destinations.consumer_options import require_supported
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
+from node.protocols.activemq.destinations.ignored_settings import SettingsReporter
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.naming import (
     CLIENT_ID_PREFIX,
     SCHEDULER,
     durable_queue,
     members_of,
+    shared_subscriber,
 )
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.sending import Send, Sender, SendListener
@@ -72,7 +73,8 @@ class Client:
     ) -> None:
         self._parts = parts
         self._api = parts.api.destinations
-        self._sender = Sender(parts, targets)
+        self._reporter = SettingsReporter(parts)
+        self._sender = Sender(parts, targets, self._reporter)
         self._settlements = Settlements(parts)
         self._transactions = OpenTransactions(budget)
         self._temporaries = OwnTemporaries(parts)
@@ -164,7 +166,6 @@ class Client:
         if len(self._subscriptions) >= SUBSCRIPTIONS_MAX:
             text = f"a connection may have {SUBSCRIPTIONS_MAX} consumers"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
-        require_supported(options)
         selector = _compiled(options.selector)
         durable = self._durable_subscriber(options, selector) if options.durable_name else None
         subscription = Subscription(
@@ -183,7 +184,7 @@ class Client:
         except BaseException:
             subscription.close()
             raise
-        self._sender.used.add(options.destination)
+        self._reporter.of_consumer(attacher.options, subscription.feeds.values())
         return subscription
 
     async def remove_durable(self, name: str, client_id: str = "") -> None:
@@ -194,6 +195,14 @@ class Client:
         stored = await self.find_durable(name, client_id)
         with as_errors():
             await self._parts.retrying(partial(self._api.delete_subscriber, stored))
+
+    async def remove_shared(self, name: str, topic: str) -> None:
+        """Deletes the queue that consumers of a topic share, unless one of them is left."""
+        if (closing := self.flush()) is not None:
+            await closing
+        subscriber = shared_subscriber(name, topic)
+        with as_errors(), ignoring("OPERATION_CONFLICT"):
+            await self._parts.retrying(partial(self._api.delete_subscriber, subscriber))
 
     async def find_durable(self, name: str, client_id: str) -> Subscriber:
         """A subscription that the user may not see counts as missing."""

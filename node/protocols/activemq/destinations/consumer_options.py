@@ -1,4 +1,4 @@
-"""Applies ActiveMQ's options of a consumer, and refuses those that this broker cannot honour.
+"""Applies ActiveMQ's options of a consumer.
 
 The JMS client sends them as fields. STOMP has them as the headers `activemq.NAME`, and AMQP 1.0 in
 its address, as in `orders?consumer.NAME=VALUE`.
@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 
 from node.base.filters.selector.parser import conjunction
-from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,19}")
@@ -56,20 +55,6 @@ def with_options(base: SubscribeOptions, given: Mapping[str, str], prefix: str) 
             except ValueError as error:
                 raise ValueError(f"{prefix}{name} {error}: {text[:40]!r}") from None
     return replace(base, **changes)
-
-
-def require_supported(options: SubscribeOptions) -> None:
-    """Raises DestinationError for unsupported topic options. As in ActiveMQ, queues ignore them."""
-    if not any(
-        member.is_topic and not member.is_advisory for member in options.destination.parts()
-    ):
-        return
-    if options.is_retroactive:
-        text = "retroactive consumers are not supported: use a durable subscriber"
-        raise DestinationError(Problem.UNSUPPORTED, text)
-    if options.pending_max > 0 and not options.durable_name:
-        text = "maximumPendingMessageLimit is not supported: limit the topic's retention instead"
-        raise DestinationError(Problem.UNSUPPORTED, text)
 
 
 def queue_selector(options: SubscribeOptions, connection_id: str) -> str:

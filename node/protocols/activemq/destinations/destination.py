@@ -70,6 +70,13 @@ class Destination(NamedTuple):
         return _parts(self)
 
 
+class ExchangeAddress(NamedTuple):
+    """Names an exchange, with the routing key of a message or the binding key of a consumer."""
+
+    name: str
+    key: str
+
+
 def parse_destination(text: str, default: Kind = Kind.QUEUE) -> Destination:
     """Reverses `str`. A name without a scheme is of the default kind."""
     scheme, separator, name = text.partition("://")

@@ -51,6 +51,10 @@ class DestinationError(Exception):
         self.refusal = refusal  # if the broker API has caused it
 
 
+class TemporaryDeleted(DestinationError):
+    """Refuses a message for a temporary destination that is gone, such as a late reply."""
+
+
 def error_of(refused: RequestRefused) -> DestinationError:
     error = refused.error
     if (problem := _PROBLEMS.get(refused.reason)) is None:

@@ -1,4 +1,4 @@
-"""Honours or refuses the queue settings in a STOMP frame whose queue exists already.
+"""Compares the queue settings in a STOMP frame with those of a queue that exists already.
 
 A frame never alters a queue, because the right to send or consume must not suffice to discard the
 messages of others.
@@ -6,14 +6,11 @@ messages of others.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 
 from node.base.records.ingest import PRIORITY_MAX
-from node.protocols.activemq.destinations.destination import Destination
-from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.message import Message
-from node.protocols.activemq.destinations.targets import Copy
+from node.protocols.amqp.arguments import ARGUMENT_OF_FIELD
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.queues_pb2 import QueueConfig
 
@@ -22,41 +19,21 @@ _DELIVERY_SETTINGS = (
     *("dead_letter_exchange", "dead_letter_routing_key"),
 )
 _LIFETIME_SETTINGS = ("auto_delete", "idle_expiry_ms")
-_USED_MAX = 256
+_HEADER_OF_FIELD = ARGUMENT_OF_FIELD | {
+    "auto_delete": "auto-delete",
+    "shows_delivery_count": "x-queue-type",
+}
 
 
-class UsedQueues(dict[Destination, None]):
-    """Remembers the latest destinations that a connection has used. RabbitMQ compares the settings
-    of a SEND only at the first use, so its clients may send any afterwards."""
-
-    def add(self, destination: Destination) -> None:
-        for member in destination.parts():
-            self[member] = None
-            if len(self) > _USED_MAX:
-                del self[next(iter(self))]
-
-
-def require_subscribed_settings(
-    wanted: QueueConfig, queue: str, config: SubscriptionConfig
-) -> None:
-    """Raises DestinationError unless the queue has the settings that a SUBSCRIBE asks for."""
+def unmet_headers(wanted: QueueConfig, config: SubscriptionConfig, *, is_send: bool) -> list[str]:
+    """Returns the headers that neither the queue nor, for a SEND, the message can honour."""
     missing = _missing_settings(wanted, config)
-    if wanted.auto_delete and _has_lifetime(config):  # A reply with `x-expires` may come first.
+    if is_send and _shortens_ttl(wanted, config.declared):
+        missing.discard("message_ttl_ms")
+    # Replies to an auto-delete queue need `x-expires`, and either side may create the queue.
+    if (is_send or wanted.auto_delete) and _has_lifetime(config):
         missing.difference_update(_LIFETIME_SETTINGS)
-    _refuse_any(missing, queue)
-
-
-def require_sent_settings(wanted: QueueConfig, copies: Iterable[Copy]) -> None:
-    """Raises DestinationError unless each queue, or else the message, can have the settings."""
-    for copy in copies:
-        if (config := copy.config) is None:
-            continue
-        missing = _missing_settings(wanted, config)
-        if _shortens_ttl(wanted, config.declared):
-            missing.discard("message_ttl_ms")
-        if _has_lifetime(config):  # Replies to an auto-delete queue need `x-expires`.
-            missing.difference_update(_LIFETIME_SETTINGS)
-        _refuse_any(missing, copy.queue)
+    return sorted(_HEADER_OF_FIELD[field] for field in missing)
 
 
 def _missing_settings(wanted: QueueConfig, config: SubscriptionConfig) -> set[str]:
@@ -72,7 +49,7 @@ def _missing_settings(wanted: QueueConfig, config: SubscriptionConfig) -> set[st
     # Earlier releases did not record the type that a frame gave to its new queue.
     has_type = declared.stream or declared.HasField("arguments_json")
     if has_type and "shows_delivery_count" in different:
-        missing.add("x-queue-type")
+        missing.add("shows_delivery_count")
     return missing
 
 
@@ -87,12 +64,6 @@ def _priority_max(config: SubscriptionConfig) -> int:
 def _has_lifetime(config: SubscriptionConfig) -> bool:
     declared = config.declared
     return bool(declared.auto_delete or declared.idle_expiry_ms or config.policy.idle_expiry_ms)
-
-
-def _refuse_any(missing: set[str], queue: str) -> None:
-    if missing:
-        text = f"the queue {queue!r} exists with another value of {', '.join(sorted(missing))}"
-        raise DestinationError(Problem.ILLEGAL_STATE, text)
 
 
 def with_queue_ttl(message: Message, wanted: QueueConfig, declared: QueueConfig) -> Message:

@@ -23,7 +23,7 @@ from node.api.queues.consuming import (
 )
 from node.api.queues.streams import FROM_NEXT, STREAM_OFFSET, StreamOptions
 from node.base.rpc.errors import RequestRefused
-from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts
@@ -50,7 +50,11 @@ class SubscribeOptions:
     new_queue: QueueConfig | None = None  # the settings of a queue that it creates
     is_browser: bool = False  # Its messages need no acknowledgement, but count for `prefetch`.
     stream: StreamOptions = FROM_NEXT  # Only stream queues use it.
-    # A topic refuses these two.
+    exchange: ExchangeAddress | None = None  # If it exists, the consumer binds a queue to it.
+    # Consumers of a topic or an exchange share one queue if they give the same name.
+    shared_name: str = ""
+    ignored: tuple[str, ...] = ()  # the settings that the adapter could not apply
+    # These two have no effect.
     is_retroactive: bool = False
     pending_max: int = 0
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from node.base.filters.java_values import PropertyValue
-from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.records_pb2 import Record
 
@@ -63,4 +63,6 @@ class Message:
     received_at_ms: int = 0  # The time to live in those settings begins then.
     # STOMP's `expiration` is a time to live in RabbitMQ, but in ActiveMQ it may mean anything.
     rabbitmq_expires_at_ms: int = 0
+    exchange: ExchangeAddress | None = None  # If it exists, it replaces the destination.
+    ignored: tuple[str, ...] = ()  # the settings that the adapter could not apply
     record: Record | None = field(default=None, compare=False, repr=False)  # of a delivery

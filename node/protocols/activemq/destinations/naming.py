@@ -49,5 +49,10 @@ def durable_queue(client_id: str, name: str) -> str:
     return f"{DURABLE_PREFIX}{_quoted(client_id)}:{_quoted(name)}"
 
 
+def shared_subscriber(name: str, topic: str) -> Subscriber:
+    """Returns the definition of a durable subscription that belongs to no client id."""
+    return Subscriber(name=f"{durable_queue('', name)}:{topic}", topics=(topic,))
+
+
 def _quoted(text: str) -> str:
     return text.replace("%", "%25").replace(":", "%3A")

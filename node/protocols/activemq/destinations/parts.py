@@ -31,6 +31,7 @@ class ClientParts:
     namespace: str
     new_context: Callable[[], RequestContext]
     owner: QueueOwner
+    random_bytes: Callable[[int], bytes]
 
     def start(self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T] | None:
         """Returns None if the server is closing. The work must not raise."""

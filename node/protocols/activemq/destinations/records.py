@@ -87,7 +87,7 @@ def record_of(message: Message, destination: Destination) -> Record:
         message.correlation_id,
         message.type,
         None if reply_to is None else reply_to.reply_name,
-        _uri(destination),
+        "" if message.exchange else _uri(destination),
         message.group_id,
         message.group_sequence,
         message.priority,

@@ -14,16 +14,14 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from node.api.exchanges.publishing import ExchangePublisher, RoutedMessage
+from node.api.exchanges.publishing import ExchangePublisher, Route, RoutedMessage
 from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
-from node.protocols.activemq.destinations.destination import Destination
+from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
-from node.protocols.activemq.destinations.existing_queues import (
-    UsedQueues,
-    require_sent_settings,
-    with_queue_ttl,
-)
+from node.protocols.activemq.destinations.exchanges import MISSING_EXCHANGE, routable_record
+from node.protocols.activemq.destinations.existing_queues import with_queue_ttl
+from node.protocols.activemq.destinations.ignored_settings import SettingsReporter
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.destinations.parts import ClientParts, as_errors
 from node.protocols.activemq.destinations.records import record_of, short_id
@@ -37,6 +35,7 @@ from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
 from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.records_pb2 import Record
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
 
 SendListener = Callable[[DestinationError | None], None]
@@ -84,10 +83,12 @@ class Sender:
     `_send_slowly`, which creates them and waits. Both paths end in `_accept`.
     """
 
-    def __init__(self, parts: ClientParts, targets: SendTargets) -> None:
+    def __init__(
+        self, parts: ClientParts, targets: SendTargets, reporter: SettingsReporter
+    ) -> None:
         # Tracks the messages that are being stored. It is a placeholder until the publisher opens.
         self.progress = Progress()
-        self.used = UsedQueues()  # the destinations that `_admit_first_use` need not check again
+        self._reporter = reporter
         self._parts = parts
         self._targets = targets
         self._context = parts.new_context()
@@ -100,6 +101,8 @@ class Sender:
         message = send.message
         if publisher is None or not (publisher.batch or publisher.has_room):
             return self._send_slowly(send)
+        if message.exchange is not None:
+            return self._route(send, message.exchange, publisher)
         try:
             copies = self._targets.known(message.destination, self._context)
         except (DestinationError, RequestRefused):
@@ -164,9 +167,13 @@ class Sender:
                 publisher = await self.publisher()
                 if not publisher.has_room:
                     await publisher.room()
+            if message.exchange is not None:
+                await self._route_slowly(send, message.exchange, publisher)
+                return
             copies = await self.prepare(message.destination, message.new_queue)
             members = message.destination.parts()
             if not copies and any(member.is_pattern and not member.is_topic for member in members):
+                # ActiveMQ and RabbitMQ keep such a message, so it must not be dropped silently.
                 text = f"no queue matches {message.destination}"
                 raise DestinationError(Problem.INVALID_DESTINATION, text)
             if is_scheduled(message) and lacks_holding_queue(message, copies):
@@ -189,8 +196,8 @@ class Sender:
         """
         message, done, within, is_repeatable = send
         if indexes is None:
-            if message.destination not in self.used and not self._admit_first_use(send, copies):
-                return None
+            if message.new_queue is not None or message.ignored:
+                self._reporter.of_message(message, copies)
             if len(copies) > 1:
                 per_turn = _copies_per_turn(message)
                 if per_turn < len(copies):
@@ -217,17 +224,6 @@ class Sender:
             self._publisher.add((routed_copy,), done)
         return self._schedule_all(schedules, done) if schedules else None
 
-    def _admit_first_use(self, send: Send, copies: tuple[Copy, ...]) -> bool:
-        """Returns False after failing a message that asks for settings which a queue lacks."""
-        if (wanted := send.message.new_queue) is not None:
-            try:
-                require_sent_settings(wanted, copies)
-            except DestinationError as error:
-                send.fail(error)
-                return False
-        self.used.add(send.message.destination)
-        return True
-
     async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], per_turn: int) -> None:
         """Encodes further copies only when the earlier ones are stored, which bounds the memory."""
         starts = range(0, len(copies), per_turn)
@@ -252,6 +248,58 @@ class Sender:
                 done(error_of(refused))
             else:
                 done(None)
+
+    # --- exchanges -------------------------------------------------------------------------------
+
+    def _route(
+        self, send: Send, address: ExchangeAddress, publisher: ExchangePublisher
+    ) -> Awaitable[None] | None:
+        try:
+            record = routable_record(send.message, address)
+            route = publisher.route(
+                address.name, (address.key,), lambda: record.headers, lambda: record
+            )
+            if route is None:
+                return self._send_slowly(send)
+            self._accept_routed(send, route, record, publisher)
+        except DestinationError as error:
+            send.fail(error)
+        return None
+
+    async def _route_slowly(
+        self, send: Send, address: ExchangeAddress, publisher: ExchangePublisher
+    ) -> None:
+        """Raises DestinationError."""
+        message = send.message
+        record = routable_record(message, address)
+        try:
+            route = await publisher.resolve(
+                address.name, (address.key,), lambda: record.headers, lambda: record
+            )
+        except RequestRefused as refused:
+            if refused.reason != "EXCHANGE_NOT_FOUND":
+                raise error_of(refused) from None
+            message = replace(message, exchange=None, ignored=(*message.ignored, MISSING_EXCHANGE))
+            await self._send_slowly(send._replace(message=message))
+        else:
+            self._accept_routed(send, route, record, publisher)
+
+    def _accept_routed(
+        self, send: Send, route: Route, record: Record, publisher: ExchangePublisher
+    ) -> None:
+        """Raises DestinationError."""
+        message = send.message
+        if is_scheduled(message):
+            message = replace(message, ignored=(*message.ignored, "AMQ_SCHEDULED_*"))
+        if message.ignored:
+            self._reporter.of_message(message, ())
+        routed = [RoutedMessage(route, record.SerializeToString())]
+        if send.within is None:
+            self._activity.published += 1
+            publisher.add(routed, send.done)
+        else:
+            send.within.add(routed, ())
+            send.done(None)
 
 
 def _answer(listeners: list[SendListener], refusals: list[RequestRefused | None]) -> None:

@@ -23,6 +23,7 @@ class Destinations:
         self, node: ServerParts, tasks: TaskGroup, budget: TransactionBudget | None = None
     ) -> None:
         self._api = node.api
+        self._random_bytes = node.random_bytes
         self._tasks = tasks
         self._targets = SendTargets(node.api.destinations, node.api.work)
         self._budget = budget or TransactionBudget()
@@ -44,5 +45,7 @@ class Destinations:
         owner.claimant = claimant_of(context, connection_id)
         namespace = context.namespace
         watch = self._watches.setdefault(namespace, TemporaryWatch(api.destinations, namespace))
-        parts = ClientParts(api, self._tasks, connection_id, namespace, new_context, owner)
+        parts = ClientParts(
+            api, self._tasks, connection_id, namespace, new_context, owner, self._random_bytes
+        )
         return Client(parts, self._targets, self._budget.of(context.principal), watch)

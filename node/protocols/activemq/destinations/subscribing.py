@@ -26,7 +26,7 @@ from node.api.destinations.directory import (
 from node.api.queues.consuming import SourcedMessage
 from node.api.queues.streams import NotForStreams
 from node.base.filters.selector import Selector
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.browsing import (
     Browser,
@@ -34,11 +34,15 @@ from node.protocols.activemq.destinations.browsing import (
     temporary_messages,
 )
 from node.protocols.activemq.destinations.consumer_options import queue_selector
-from node.protocols.activemq.destinations.destination import Destination, Kind
+from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
-from node.protocols.activemq.destinations.existing_queues import require_subscribed_settings
+from node.protocols.activemq.destinations.exchanges import MISSING_EXCHANGE, bind_queue
 from node.protocols.activemq.destinations.feeds import Feed, FeedOrigin
-from node.protocols.activemq.destinations.naming import members_of, virtual_subscriber
+from node.protocols.activemq.destinations.naming import (
+    members_of,
+    shared_subscriber,
+    virtual_subscriber,
+)
 from node.protocols.activemq.destinations.parts import ClientParts
 from node.protocols.activemq.destinations.subscription import Subscription
 from node.protocols.activemq.destinations.targets import require_visible
@@ -81,7 +85,8 @@ class FeedAttacher:
     def __post_init__(self) -> None:
         self._api = self.parts.api.destinations
         self._directory = self._api.directory
-        self._options = options = self.subscription.options
+        # `open` removes the options that it cannot honour, and adds them to `ignored`.
+        self.options = options = self.subscription.options
         self._queue_selector = queue_selector(options, self.parts.connection_id)
         self._members = [part for part in members_of(options.destination) if not part.is_advisory]
         # The definitions of the queues that subscribe to topics for this consumer.
@@ -90,13 +95,18 @@ class FeedAttacher:
             if self.durable
             else [*filter(None, map(virtual_subscriber, self._members))]
         )
+        self._bound_queue = ""  # the queue that collects the messages of an exchange
         self._generation: tuple[int, ...] = ()  # of the catalog, when `_follow` last searched it
         self._last_old_topic = 0  # Topics with higher numbers are younger than the last search.
         self._is_following = False  # `_follow` is running.
 
     async def open(self, temporaries: OwnTemporaries) -> None:
+        if self.options.exchange is not None:
+            await self._open_exchange(self.options.exchange)
         await self.parts.retrying(self._create_missing)
-        if self._options.is_browser and not any(part.is_topic for part in self._members):
+        if self.options.shared_name and self.options.destination.is_topic:
+            await self._open_shared_subscriber()
+        if self.options.is_browser and not any(part.is_topic for part in self._members):
             self._browse(await self._find_targets(), temporaries)
             return
         self._last_old_topic = self._directory.last_topic_number
@@ -108,6 +118,39 @@ class FeedAttacher:
         if is_changeable and not self.subscription.is_stopped:
             self.subscription.on_stop.append(self._api.watch(self._catalog_changed))
             self._catalog_changed()
+
+    async def _open_exchange(self, address: ExchangeAddress) -> None:
+        if await self.parts.retrying(partial(self._api.find_exchange, address.name)):
+            self._bound_queue = await bind_queue(self.parts, self.options, address)
+            self._members = []
+            self._subscribers = []
+            return
+        ignored = (*self.options.ignored, MISSING_EXCHANGE)
+        self.options = replace(self.options, exchange=None, new_queue=None, ignored=ignored)
+        self.subscription.on_stop.append(self._api.watch(partial(self._end_if_declared, address)))
+
+    def _end_if_declared(self, address: ExchangeAddress) -> None:
+        """Senders use a new exchange at once, so the client has to subscribe again."""
+        if self._api.has_exchange(self.parts.namespace, address.name):
+            text = f"the exchange {address.name!r} has been declared"
+            self.subscription.fail(DestinationError(Problem.UNAVAILABLE, text))
+
+    async def _open_shared_subscriber(self) -> None:
+        """Does without the settings if the user may not choose them. If a quota or a mirror forbids
+        the queue, the consumer reads the topic itself, as it would in ActiveMQ."""
+        options = self.options
+        subscriber = shared_subscriber(options.shared_name, options.destination.name)
+        create = partial(self._api.open_subscriber, subscriber)
+        for settings in (options.new_queue, None):
+            try:
+                await self.parts.retrying(partial(create, settings=settings))
+            except RequestRefused as refused:
+                if refused.is_temporary:
+                    raise
+            else:
+                self.durable = subscriber
+                return
+        self.options = replace(options, ignored=(*options.ignored, "durable"))
 
     async def _create_missing(self, context: RequestContext) -> None:
         """Checks the caller's rights, and creates the queues and topics that do not exist."""
@@ -124,10 +167,7 @@ class FeedAttacher:
             if member.is_topic:
                 await self._api.open_topic(member.name, context)
             else:
-                wanted = self._options.new_queue
-                queue = await self._api.open_queue(member.name, context, wanted)
-                if wanted is not None:
-                    require_subscribed_settings(wanted, queue.name, queue.subscription_config)
+                await self._api.open_queue(member.name, context, self.options.new_queue)
 
     # --- what to read ----------------------------------------------------------------------------
 
@@ -138,6 +178,8 @@ class FeedAttacher:
 
     def _search(self) -> Steps[dict[str, _FeedTarget]]:
         wanted: dict[str, _FeedTarget] = {}
+        if self._bound_queue:
+            self._add_allowed(wanted, self._exchange_targets())
         for member in self._members:
             if member.is_pattern:
                 yield self._directory.search_us
@@ -163,6 +205,16 @@ class FeedAttacher:
         if len(wanted) > FEEDS_MAX:
             text = f"a consumer may read {FEEDS_MAX} destinations, but {len(wanted)} match"
             raise DestinationError(Problem.RESOURCE_LIMIT, text)
+
+    def _exchange_targets(self) -> Iterator[_FeedTarget]:
+        """Yields the bound queue, and any with the messages from before the exchange existed."""
+        namespace = self.parts.namespace
+        if (bound := self._directory.queue(namespace, self._bound_queue)) is None:
+            raise _deleted(self._bound_queue)
+        yield from self._queue_targets(bound, is_required=True)
+        with ignoring("BAD_NAME"):
+            if earlier := self._directory.queue(namespace, self.options.destination.name):
+                yield from self._queue_targets(earlier, is_required=False)
 
     def _durable_targets(self, durable: Subscriber, member: Destination) -> Iterator[_FeedTarget]:
         namespace = self.parts.namespace
@@ -250,7 +302,7 @@ class FeedAttacher:
                 feed,
                 context,
                 selector=self._queue_selector,
-                stream=self._options.stream,
+                stream=self.options.stream,
             )
         elif isinstance(storage, NamedQueue):
             if storage.is_opening or self._api.lacks_dead_letter_queue(context.namespace, storage):
@@ -264,7 +316,7 @@ class FeedAttacher:
                 feed,
                 context,
                 selector=self._queue_selector,
-                takes_over=self._options.is_exclusive,
+                takes_over=self.options.is_exclusive,
             )
             feed.may_have_more = partial(handle.has_more_for, consumption.source, consumption)
         else:
@@ -292,7 +344,7 @@ class FeedAttacher:
             feed,
             self.parts.new_context(),
             selector="" if member.is_topic else self._queue_selector,
-            takes_over=self._options.is_exclusive,
+            takes_over=self.options.is_exclusive,
         )
         feed.attached(consumption)
         feed.may_have_more = partial(queue.has_more_for, consumption.source, consumption)

@@ -110,6 +110,9 @@ class Subscription:
         if self._phase is _RUNNING:
             self.wake()
 
+    def holds(self, tag: int) -> bool:
+        return tag in self._ledger.outstanding
+
     def tag_of(self, message_id: str) -> int | None:
         """Finds an unacknowledged message, beginning with the oldest."""
         outstanding = self._ledger.outstanding.items()

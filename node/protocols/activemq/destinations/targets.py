@@ -17,7 +17,7 @@ from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
-from node.protocols.activemq.destinations.errors import DestinationError, Problem
+from node.protocols.activemq.destinations.errors import DestinationError, Problem, TemporaryDeleted
 from node.protocols.activemq.destinations.naming import (
     SCHEDULER,
     members_of,
@@ -207,7 +207,7 @@ class SendTargets:
     ) -> None:
         if member.is_temporary:
             text = f"Cannot publish to a deleted Destination: {member}"
-            raise DestinationError(Problem.INVALID_DESTINATION, text)
+            raise TemporaryDeleted(Problem.INVALID_DESTINATION, text)
         if member.kind is Kind.TOPIC:
             await self._api.open_topic(member.name, context)
             return

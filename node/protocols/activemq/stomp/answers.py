@@ -2,7 +2,8 @@
 
 A receipt says that its frame and all earlier ones are durable, except those that were rejected
 with an ERROR. A failure that is not the client's mistake closes the connection instead, so that
-no later receipt can hide it.
+no later receipt can hide it. So does a rejected SEND without a receipt, whose sender may not read
+ERROR frames.
 
 The connection calls `Answers.expect` when it starts a frame, and `Answer.finish` when the frame's
 work is done. A *settlement*, such as an ACK, finishes at once but is stored in the background, so a
@@ -18,8 +19,13 @@ from typing import Protocol
 
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import refused_of
-from node.protocols.activemq.destinations.errors import DestinationError, Problem, error_of
-from node.protocols.activemq.stomp.frames import FatalError, StompError
+from node.protocols.activemq.destinations.errors import (
+    DestinationError,
+    Problem,
+    TemporaryDeleted,
+    error_of,
+)
+from node.protocols.activemq.stomp.frames import FatalError, StompError, ToleratedError
 
 WAITING_MAX = 4_096
 _FATAL = (
@@ -68,6 +74,8 @@ class Answer:
 
     @property
     def is_fatal(self) -> bool:
+        if self.command == "SEND" and self.receipt is None and self.error is not None:
+            return not isinstance(self.error, ToleratedError | TemporaryDeleted)
         if isinstance(self.error, DestinationError):
             is_dropped = self.error.problem is Problem.RESOURCE_LIMIT and self.command in _STORING
             return is_dropped or self.error.problem in _FATAL

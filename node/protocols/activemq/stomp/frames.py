@@ -18,7 +18,7 @@ _QUOTED_LENGTH_MAX = 200
 _PIECE_LENGTH = 4_095  # Base64 needs a multiple of three.
 _PIECE_US = 400
 _HEADER_WEIGHT = 32  # A header costs as much as this many characters.
-_is_integer = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
+_has_integer_form = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
 
 # Bytes are sent as base64.
 SentHeaders = Mapping[str, str | bytes]
@@ -33,7 +33,11 @@ class Version(StrEnum):
 
 
 class StompError(Exception):
-    """Rejects a frame, which has had no effect. As in ActiveMQ, the connection stays open."""
+    """Rejects a frame, which has had no effect. `Answer.is_fatal` decides on the connection."""
+
+
+class ToleratedError(StompError):
+    """Leaves the connection open in any case, as both ActiveMQ and RabbitMQ do."""
 
 
 class FatalError(StompError):
@@ -52,7 +56,7 @@ class Frame:
     def require(self, name: str) -> str:
         """Returns a header that the frame must have. Raises StompError."""
         if (value := self.headers.get(name)) is None:
-            raise StompError(f"{self.command} requires the header {name}")
+            raise ToleratedError(f"{self.command} requires the header {name}")
         return value
 
     def name(self, header: str) -> str | None:
@@ -66,13 +70,18 @@ class Frame:
         """Returns a header that must fit a signed integer of this size. Raises StompError."""
         if (text := self.headers.get(header)) is None:
             return default
-        limit = 1 << (bits - 1)
-        if not (_is_integer(text) and -limit <= int(text) < limit):
+        if not is_integer(text, bits):
             raise StompError(f"the header {header} is not a {bits}-bit integer: {quoted(text)}")
         return int(text)
 
     def flag(self, header: str) -> bool:
         return self.headers.get(header, "").strip().lower() == "true"
+
+
+def is_integer(text: str, bits: int) -> bool:
+    """Returns whether a header's value fits a signed integer of this size."""
+    limit = 1 << (bits - 1)
+    return bool(_has_integer_form(text)) and -limit <= int(text) < limit
 
 
 # No version can escape NUL, and 1.0 can escape nothing. A header from another protocol must still

@@ -6,6 +6,7 @@ from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.destination import (
     COMPOSITE_PARTS_MAX,
     Destination,
+    ExchangeAddress,
     Kind,
     composite,
     parse_destination,
@@ -19,8 +20,9 @@ _PREFIXES = {
     Kind.TEMPORARY_TOPIC: "/remote-temp-topic/",
 }
 _OWN_PREFIXES = {Kind.TEMPORARY_QUEUE: "/temp-queue/", Kind.TEMPORARY_TOPIC: "/temp-topic/"}
-# A queue with such a name would not have the messages that a client of RabbitMQ expects.
-_RABBITMQ_PREFIXES = ("/exchange/", "/amq/queue/")
+_AMQP_QUEUE_PREFIX = "/amq/queue/"
+_EXCHANGE_PREFIX = "/exchange/"
+_SHORT_STRING_BYTES_MAX = 255  # of an exchange's name and of a routing key
 _ALL_PREFIXES = (*_PREFIXES.values(), *_OWN_PREFIXES.values())
 
 
@@ -91,13 +93,32 @@ class DestinationNames:
         for kind, prefix in _PREFIXES.items():
             if member.startswith(prefix):
                 return Destination(kind, member.removeprefix(prefix))
-        if member.startswith(_RABBITMQ_PREFIXES):
-            raise StompError(f"{quoted(member)} is not supported: use /queue/ or /topic/")
+        if member.startswith(_AMQP_QUEUE_PREFIX):
+            return Destination(Kind.QUEUE, _unescaped(member.removeprefix(_AMQP_QUEUE_PREFIX)))
         if not member.startswith(_ALL_PREFIXES):
             return parse_destination(member)
         if (temporary := self._temporaries.get(member)) is None:
             raise StompError(f"this connection has no destination {quoted(member)}")
         return temporary
+
+
+def parse_exchange(text: str) -> ExchangeAddress | None:
+    """Returns None unless RabbitMQ would take the header for `/exchange/NAME[/KEY]`."""
+    if not text.startswith(_EXCHANGE_PREFIX):
+        return None
+    name, _, key = text.removeprefix(_EXCHANGE_PREFIX).partition("/")
+    address = ExchangeAddress(_unescaped(name), _unescaped(key))
+    fits = all(len(part.encode()) <= _SHORT_STRING_BYTES_MAX for part in address)
+    return address if name and fits and "/" not in key else None
+
+
+def format_exchange(address: ExchangeAddress) -> str:
+    return _EXCHANGE_PREFIX + "/".join(part.replace("/", "%2F") for part in address if part)
+
+
+def _unescaped(text: str) -> str:
+    """RabbitMQ decodes no other escape."""
+    return text.replace("%2F", "/")
 
 
 def _members(text: str) -> list[str]:

@@ -13,15 +13,18 @@ from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.destination import Kind
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.activemq.stomp.answers import Answer
-from node.protocols.activemq.stomp.consumer import (
-    Consumer,
-    ConsumingConnection,
-    durable_name,
-    options_of,
+from node.protocols.activemq.stomp.consumer import Consumer, ConsumingConnection
+from node.protocols.activemq.stomp.frames import (
+    FatalError,
+    Frame,
+    StompError,
+    ToleratedError,
+    Version,
+    quoted,
 )
-from node.protocols.activemq.stomp.frames import FatalError, Frame, StompError, Version, quoted
 from node.protocols.activemq.stomp.messages import message_of
 from node.protocols.activemq.stomp.names import DestinationNames
+from node.protocols.activemq.stomp.subscribe_headers import durable_name, options_of, shared_name
 
 _ACK_ID = re.compile(r"([0-9]{1,19})-([0-9]{1,19})")  # the consumer's number and the tag
 
@@ -39,7 +42,7 @@ class Session:
     wall_ms: Callable[[], int]
 
     def __post_init__(self) -> None:
-        # Before STOMP 1.2, an ACK needs a linear search for its message. This counts the items
+        # An ACK with a message id needs a linear search for its message. This counts the items
         # searched, which the connection charges to its turn and then resets.
         self.searched = 0
         self._names = DestinationNames(self.connection_id)
@@ -132,6 +135,10 @@ class Session:
         else:
             consumer = self._consumer_to_unsubscribe(frame)
             self._consumers.pop(consumer.number).close()
+            destination = consumer.options.destination
+            name = shared_name(frame)
+            if name and name == consumer.options.shared_name and destination.is_topic:
+                await self.client.remove_shared(name, destination.name)
         answer.finish()
 
     async def _unsubscribe_durable(self, name: str, *, is_1_0: bool) -> None:
@@ -186,17 +193,19 @@ class Session:
         answer.finish()
 
     def _delivery_of(self, frame: Frame) -> tuple[Consumer, int]:
-        """Returns the consumer and the tag that an ACK or NACK refers to. Raises StompError."""
-        version = self.connection.version
-        if version is Version.V1_2:
-            found = _ACK_ID.fullmatch(frame.require("id"))
-            if found and (consumer := self._consumers.get(int(found[1]))):
+        """Returns the consumer and the tag that an ACK or NACK refers to. Raises StompError.
+
+        As in RabbitMQ, the message's id alone is enough in every version.
+        """
+        if self.connection.version is Version.V1_2:
+            message_id = frame.require("id")
+            found = _ACK_ID.fullmatch(message_id)
+            consumer = self._consumers.get(int(found[1])) if found else None
+            if found and consumer and consumer.subscription.holds(int(found[2])):
                 return consumer, int(found[2])
-            raise self._unexpected(frame)
-        message_id = frame.require("message-id")
+        else:
+            message_id = frame.require("message-id")
         subscription_id = frame.headers.get("subscription")
-        if version is Version.V1_1:
-            frame.require("subscription")
         for consumer in self._consumers.values():
             self.searched += 1
             if subscription_id in (None, consumer.subscription_id):
@@ -237,7 +246,7 @@ class Session:
     def _transaction_of(self, frame: Frame) -> str | None:
         name = frame.headers.get("transaction")
         if name is not None and name not in self._transactions:
-            raise StompError(f"Invalid transaction id: {name[:200]}")
+            raise ToleratedError(f"Invalid transaction id: {name[:200]}")
         return name
 
     def _mark_failed(self, name: str | None) -> None:

@@ -182,6 +182,7 @@ class StompClient:
 
     def subscribe(self, step: s.Subscribe) -> None:
         headers = {f"activemq.{name}": value for name, value in step.options.items()}
+        headers = step.stomp_headers | headers
         if step.selector:
             headers["selector"] = _stomp_selector(step.selector)
         if step.is_durable:

@@ -15,21 +15,6 @@ _VARIABLE = ("expires", "timestamp", "originalExpiration", "dlqDeliveryFailureCa
 _OVERRIDES = ("JMSPriority", "JMSDeliveryMode")
 
 
-def is_refused(step: s.Subscribe) -> bool:
-    """Returns whether quorumq refuses a consumer that ActiveMQ may accept."""
-    options = step.options
-    of_link = {"selector": step.selector, "noLocal": str(step.is_no_local).lower()}
-    if step.protocol == s.QPID and any(
-        options.get(name, one) != one for name, one in of_link.items()
-    ):
-        return True  # ActiveMQ accepts these options of an AMQP 1.0 address, and ignores them.
-    # Both need a destination policy that quorumq does not have.
-    is_limited = bool(options.get("maximumPendingMessageLimit")) and not step.is_durable
-    return step.address.startswith("topic:") and (
-        is_limited or options.get("retroactive") == "true"
-    )
-
-
 def knows_what_was_seen(reader: s.Subscribe, sends: list[s.Send]) -> bool:
     """ActiveMQ's client reports the last message that its application has seen. The broker takes
     all older ones for seen too, which is right only if they have arrived in order."""

@@ -49,19 +49,47 @@ RARE_CONSUMER_OPTIONS = {
     "misspelled": ("true",),
 }
 PRODUCER_OPTIONS = {"producer.dispatchAsync": ("true",), "consumer.exclusive": ("true",)}
+# ActiveMQ ignores these. No deployment reaches their limits, so honouring them changes nothing.
+RABBITMQ_QUEUE_HEADERS = {
+    "x-max-length": (10_000, 20_000, "many"),
+    "x-expires": (s.LONG_MS, 0),
+    "x-queue-type": ("classic", "lazy"),
+    "x-max-priority": (9,),
+    "x-queue-name": ("shared",),
+    "durable": ("true",),
+    "auto-delete": ("false",),
+    "exclusive": ("true", "false"),
+}
+RABBITMQ_DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "ActiveMQ.DLQ"}
+PORTABLE_PREFETCH = {"prefetch-count": 500, "activemq.prefetchSize": 500}
 
 Steps = Iterator[Step]
 
 
 def generate(seed: int, length: int = 40) -> list[Step]:
-    source = _StepSource(Choices(seed, Repertoire(s.PROTOCOLS, s.PROTOCOLS, origins=())))
+    choices = Choices(seed, Repertoire(s.PROTOCOLS, s.PROTOCOLS, origins=()))
+    source = _StepSource(choices)
     steps: list[Step] = []
     while len(steps) < length:
         steps += source.draw()
+    steps = [_with_rabbitmq_headers(step, choices) for step in steps]
     if any(isinstance(one, s.Subscribe) and one.protocol == s.STOMP for one in steps):
         # ActiveMQ drops a STOMP connection that acknowledges a message with an id of Qpid JMS.
         return [replace(one, has_id=False) if isinstance(one, s.Send) else one for one in steps]
     return steps
+
+
+def _with_rabbitmq_headers(step: Step, choices: Choices) -> Step:
+    """Makes some STOMP frames those of a client that is written for both brokers."""
+    is_stomp = isinstance(step, s.Send | s.Subscribe) and step.protocol == s.STOMP
+    if not (is_stomp and choices.sometimes("portable clients", 0.7, 0.8)):
+        return step
+    headers = choices.table(RABBITMQ_QUEUE_HEADERS, 0.6)
+    if choices.sometimes("dead-letter headers", 0.6):
+        headers |= RABBITMQ_DEAD_LETTERS
+    if isinstance(step, s.Subscribe):
+        return replace(step, stomp_headers=headers | PORTABLE_PREFETCH)
+    return step if step.through else replace(step, properties=step.properties | headers)
 
 
 class _StepSource:

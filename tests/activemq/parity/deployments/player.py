@@ -145,10 +145,7 @@ class Player:
         if any(_gets_twice(step, one) for one in self._sent.values()):
             return
         clients = self._connect(step.protocol, step.mode, step.consumer, step.prefetch)
-        if differences.is_refused(step):
-            if not self._refusal(clients[1], "subscribe", step):
-                raise Disagreement("subscribe: quorumq accepts an option that it does not honour")
-        elif self._on_both(clients, "subscribe", step):
+        if self._on_both(clients, "subscribe", step):
             self._consumers[step.consumer] = _Consumer(step, clients)
             if step.is_durable:
                 self._durables[step.consumer] = step

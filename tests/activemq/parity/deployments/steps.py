@@ -55,6 +55,7 @@ class Subscribe(Step):
     prefetch: int | None = None
     is_durable: bool = False
     is_no_local: bool = False
+    stomp_headers: Table = field(default_factory=dict)
 
 
 class Receive(Step):
