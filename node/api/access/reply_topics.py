@@ -52,7 +52,7 @@ _JMS_REPLY_TO = b"JMSReplyTo"  # See node/base/filters/jms_fields.py.
 REPLY_NAMES_MAX = 500  # that one rule resolves
 _ADDRESSES_PER_PART = 20
 _LENGTH_MAX = 4 * NAME_BYTES_MAX  # A longer text names nothing.
-_JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic)/")
+_JMS_PREFIX = re.compile(r"(?:queue|topic)://|/(?:queue|topic|amq/queue)/")
 _JMS_SYNTAX = re.compile(rf"[,?\s\x00-\x20]|{_JMS_PREFIX.pattern}")
 # Java removes the characters up to the space from a name, and Python all white space.
 _BLANKS = "".join(one for one in map(chr, range(0x3001)) if one <= " " or one.isspace())
@@ -173,9 +173,10 @@ class ReplyRule:
             yield from self._queue_resources(namespace, name + suffix, must_exist=True)
         amqp10 = _AMQP10_ADDRESS.fullmatch(name)
         if amqp10 and amqp10[1].startswith("exchange"):
-            exchange = unquote(amqp10[2])  # Unlike in the form below, it may contain a slash.
-            if exchange and self._catalog.exchange(namespace, exchange):
-                yield f"{namespace}/{escape(exchange)}"
+            # Unlike in the form below, the name may contain a slash.
+            for exchange in dict.fromkeys((unquote(amqp10[2]), _stomp_unescaped(amqp10[2]))):
+                if exchange and self._catalog.exchange(namespace, exchange):
+                    yield f"{namespace}/{escape(exchange)}"
         if "/" in name:
             # Spring AMQP reads `exchange/key`, and RabbitMQ's Java client `type://exchange/key`.
             exchange, _, key = name.split("://", 1)[-1].partition("/")
@@ -265,7 +266,12 @@ def _names_in(address: str) -> Iterator[str]:
         yield name
         while prefix := _JMS_PREFIX.match(name):
             name = name[prefix.end() :].strip(_BLANKS)
-            yield name
+            yield from dict.fromkeys((name, _stomp_unescaped(name)))
+
+
+def _stomp_unescaped(name: str) -> str:
+    """Unlike AMQP 1.0, STOMP decodes only this escape in RabbitMQ's addresses."""
+    return name.replace("%2F", "/")
 
 
 def _amqp10_name(address: str) -> str:

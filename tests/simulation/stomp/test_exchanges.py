@@ -110,6 +110,9 @@ async def test_rights_apply_to_the_exchange_and_to_named_queues(cluster):
     assert len(queues(cluster)) == 1
 
     await users.topic("t")
+    for address in ("/exchange/amq.fanout/k", "/amq/queue/t", "own, /amq/queue/t"):
+        with pytest.raises(StompFailure, match="reply-to"):
+            await writer.publish("/exchange/amq.direct/k", b"denied", reply_to=address)
     await users.grant("reader", "produce default/amq.fanout")
     await reader.subscribe("/topic/t", x_dead_letter_exchange="amq.fanout", **DURABLE)
     assert await cluster.ignored(root) == ["x-dead-letter-exchange"]

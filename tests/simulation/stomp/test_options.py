@@ -83,8 +83,8 @@ async def test_rabbitmqs_durable_subscription_is_shared_and_lasts_until_it_is_re
     await second.subscribe("/topic/t")
     await first.call("DISCONNECT")
     directory = cluster.nodes[1].services.api.destinations.directory
-    assert directory.queue("default", "durable::billing:t")
-    await cluster.until(lambda: not directory.queue("default", "durable::billing:t"), "expiry")
+    assert directory.queue("default", "durable::t,billing")
+    await cluster.until(lambda: not directory.queue("default", "durable::t,billing"), "expiry")
     await second.publish("/topic/t", b"The topic stays.")
     assert await arriving(second) == [b"The topic stays."]
 

@@ -51,7 +51,8 @@ def durable_queue(client_id: str, name: str) -> str:
 
 def shared_subscriber(name: str, topic: str) -> Subscriber:
     """Returns the definition of a durable subscription that belongs to no client id."""
-    return Subscriber(name=f"{durable_queue('', name)}:{topic}", topics=(topic,))
+    # No topic has a comma, so the name is unambiguous.
+    return Subscriber(name=durable_queue("", f"{topic},{name}"), topics=(topic,))
 
 
 def _quoted(text: str) -> str:

@@ -17,6 +17,12 @@ def _header(destination):
     return destination.replace("queue://", "/queue/").replace("topic://", "/topic/")
 
 
+def _address(draw):
+    if draw.chance(0.2):
+        return draw.choice(["/amq/queue/{}", "/exchange/{}/key"]).format(draw.name())
+    return _header(draw.destination())
+
+
 async def command(session, draw):
     async with attempt(StompFailure):
         action = draw.choice([_send, _send, _request, _subscribe, _subscribe, _manage])
@@ -27,7 +33,7 @@ async def command(session, draw):
 
 async def _send(client, draw):
     later = {"AMQ_SCHEDULED_DELAY": 50}, {"AMQ_SCHEDULED_PERIOD": 50, "AMQ_SCHEDULED_REPEAT": 1}
-    headers, destination = draw.choice([{}, {}, *later]), _header(draw.destination())
+    headers, destination = draw.choice([{}, {}, *later]), _address(draw)
     transaction = "t" if draw.chance(0.3) else None
     if transaction:
         await client.call("BEGIN", transaction=transaction)
@@ -42,7 +48,7 @@ async def _request(client, draw):
 
 async def _subscribe(client, draw):
     ack, browser = draw.choice(["auto", "client"]), draw.choice([None, None, "true"])
-    await client.subscribe(_header(draw.destination()), ack, id=draw.random(), browser=browser)
+    await client.subscribe(_address(draw), ack, id=draw.random(), browser=browser)
 
 
 async def _durable(client, draw):
