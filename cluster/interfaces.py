@@ -100,6 +100,15 @@ class EngineSnapshot(EngineReader, Protocol):
     def close(self) -> None: ...
 
 
+@dataclass(frozen=True, slots=True)
+class BlobFile:
+    """A file of large values. A deleted value counts as live until a compaction drops its row."""
+
+    number: int
+    live_bytes: int
+    garbage_bytes: int
+
+
 class Engine(EngineReader, Protocol):
     """An ordered key-value store.
 
@@ -148,21 +157,29 @@ class Engine(EngineReader, Protocol):
         It needs no task, which saves two iterations of the loop. It may also raise StorageError.
         """
 
-    async def compact_range(
-        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
-    ) -> None:
-        """Reclaims the disk space of deleted rows in begin <= key < end. This may take minutes.
+    async def compact_range(self, begin: bytes, end: bytes, *, is_forced: bool = True) -> None:
+        """Drops the deleted rows in begin <= key < end from the tables. This may take minutes.
 
-        Live data in the same files is rewritten first. `rewritten_bytes_max` limits that work for
-        large values, and None means no limit. Raises StorageError, in which case no data is lost.
+        Their large values become garbage, and a blob file with nothing else is deleted. Unless it
+        `is_forced`, it skips the tables that no later write overlaps. Raises StorageError, in which
+        case no data is lost.
         """
 
     def compaction_bytes(self) -> int:
-        """Returns the temporary disk space that `compact_range` needs, excluding large values."""
+        """Returns the temporary disk space that `compact_range` needs."""
 
-    async def collect_garbage(self, is_due: bool) -> None:
-        """Sets whether the compactions caused by new data also reclaim space, by rewriting some
-        live data. Raises StorageError, in which case no data is lost."""
+    async def blob_files(self) -> list[BlobFile]:
+        """Returns the files of large values, oldest first. Raises StorageError."""
+
+    async def rewrite_blobs(self, last_number: int) -> None:
+        """Replaces the blob files up to `last_number` by new ones without garbage. That needs space
+        for their live values and for a compaction. Raises StorageError, and then loses no data."""
+
+    def table_bytes(self) -> int:
+        """Returns how much of `stored_bytes` is in tables, as opposed to blob files."""
+
+    def pinned_bytes(self) -> int:
+        """Returns the size of the replaced blob files that snapshots still keep on the disk."""
 
     def stored_bytes(self) -> int:
         """Returns the size of the engine's files, including deleted data not yet reclaimed."""

@@ -95,6 +95,7 @@ class Broker:
         self.remote_cache = RemoteCache(remote, self._tasks, bytes_max=options.remote_cache_bytes)
         self.reclaimer = Reclaimer(
             self.engine,
+            space=cluster.space,
             logs=lambda: [local.log for local in self.replicas.all()],
             options=options.reclaim,
         )

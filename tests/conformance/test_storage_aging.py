@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from cluster.interfaces import StorageError
+from cluster.space import SpaceAccount
 from node.base.background.timing import poll_until
 from node.store.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
 from node.store.storage.reclaim import DELETED_GROUPS_MAX, Reclaimer, ReclaimOptions
@@ -83,7 +84,7 @@ def stored_offsets(engine: RocksEngine) -> list[int]:
 async def test_a_reopened_engine_has_the_options_of_a_new_one(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with start(old) as engine:
-        await engine.collect_garbage(True)
+        engine._compactor._set_blob_age_cutoff(0.25)  # as a crash during a rewrite leaves it
     assert float(effective_options(old)["blob_garbage_collection_age_cutoff"]) > 0
     changed = EngineSettings(write_buffer_bytes=3 * MIB, block_cache_bytes=21 * MIB)
     with start(old, changed) as engine, start(new, changed):
@@ -154,12 +155,13 @@ async def test_range_tombstones_do_not_pile_up_in_the_memtable(tmp_path: Path) -
         assert stored_offsets(engine) == [RANGE_TOMBSTONES_MAX]
 
 
-@pytest.mark.parametrize(("log_bytes", "remembered"), [(1_000, 0), (MIB, DELETED_GROUPS_MAX)])
+@pytest.mark.parametrize(("log_bytes", "remembered"), [(1_000, 1), (MIB, DELETED_GROUPS_MAX + 1)])
 def test_deleted_groups_are_not_remembered_without_bound(
     tmp_path: Path, log_bytes: int, remembered: int
 ) -> None:
     with start(tmp_path) as engine:
-        reclaimer = Reclaimer(engine, logs=list, options=ReclaimOptions())
+        space = SpaceAccount(engine, room_bytes_min=0)
+        reclaimer = Reclaimer(engine, space=space, logs=list, options=ReclaimOptions())
         for group_id in range(1, DELETED_GROUPS_MAX + 100):
             reclaimer.deleted(group_id, log_bytes)
         assert len(reclaimer._deleted) == remembered

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from weakref import ref
 
-from cluster.interfaces import CorruptRow, StorageError, WriteBatch
+from cluster.interfaces import BlobFile, CorruptRow, StorageError, WriteBatch
 
 Row = tuple[bytes, bytes]
 _CHUNK_KEYS_MAX = 1024
@@ -306,16 +306,23 @@ class MemoryEngine:
         while self._undo and self._undo[0][0] <= keep:
             self._undo.pop(0)
 
-    async def compact_range(
-        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
-    ) -> None:
+    async def compact_range(self, begin: bytes, end: bytes, *, is_forced: bool = True) -> None:
         self._check()
 
     def compaction_bytes(self) -> int:
         return 0
 
-    async def collect_garbage(self, is_due: bool) -> None:
+    async def blob_files(self) -> list[BlobFile]:
+        return []
+
+    async def rewrite_blobs(self, last_number: int) -> None:
         self._check()
+
+    def table_bytes(self) -> int:
+        return self._used_bytes
+
+    def pinned_bytes(self) -> int:
+        return 0
 
     def stored_bytes(self) -> int:
         return self._used_bytes

@@ -64,7 +64,11 @@ RESTRICTED = {
     # The connection layer knows no protocol, and adapters reach the broker only through its API.
     "node.protocols.connection": ("node.api", "node.base", "cluster.tasks", *_TLS, "quorumq.v1"),
     "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
-    "node.store.storage": ("node.base", "node.v1", *_each("cluster", "interfaces pages tasks")),
+    "node.store.storage": (
+        "node.base",
+        "node.v1",
+        *_each("cluster", "interfaces pages space tasks"),
+    ),
     "node.store.replica": (
         *_each(
             "node",

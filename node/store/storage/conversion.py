@@ -17,6 +17,8 @@ import contextlib
 import logging
 import os
 import time
+from bisect import bisect_right
+from itertools import accumulate
 from pathlib import Path
 
 from cluster.interfaces import CorruptRow, StorageError
@@ -74,7 +76,7 @@ class Conversion:
     async def _convert(self) -> None:
         await self._seal_values()
         await self._await_space(0)
-        await self._engine.compact_range(b"", END, rewritten_bytes_max=0)  # phase 2: tables only
+        await self._engine.compact_range(b"", END)  # phase 2: tables only
         await self._replace_files()
         await asyncio.to_thread(self._erase_info_logs)
         self.progress = 1.0
@@ -125,13 +127,18 @@ class Conversion:
         """Runs a compaction that rewrites as many of the blob files in `sizes` as the spare space
         allows, and at least the oldest. Returns files that should now disappear."""
         blobs = sorted((file for file in sizes if file.suffix == ".blob"), key=_number)
-        blob_bytes = sum(sizes[file] for file in blobs)
         oldest_bytes = sizes[blobs[0]] if blobs else 0
         spare_bytes = await self._await_space(oldest_bytes)
-        # The result may be a single file, which a later compaction must find room for.
         budget = max(oldest_bytes, spare_bytes // 3)
-        await self._engine.compact_range(b"", END, rewritten_bytes_max=min(budget, blob_bytes))
-        return list(sizes) if budget >= blob_bytes else blobs[:1]
+        count = bisect_right(list(accumulate(sizes[file] for file in blobs)), budget)
+        if blobs:
+            # Otherwise the values that have just been replaced would be rewritten too.
+            await self._engine.compact_range(b"", END, is_forced=False)
+            await self._engine.rewrite_blobs(_number(blobs[count - 1]))
+        if count < len(blobs):
+            return blobs[:count]
+        await self._engine.compact_range(b"", END)
+        return list(sizes)
 
     def _spare_bytes(self) -> int:
         """Returns the free space beyond the reserve and what compacting the tables needs."""

@@ -28,11 +28,12 @@ from pathlib import Path
 
 import rocksdict
 
-from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
+from cluster.interfaces import BlobFile, CorruptRow, LostDurableData, StorageError, WriteBatch
 from node.store.storage import wal
 from node.store.storage.durability import DurableMark, Flusher
 from node.store.storage.engine_compaction import Compactor
 from node.store.storage.engine_options import (
+    COMPACTION_WRITE_BUFFERS,
     LEVEL_ZERO_FILES_MAX,
     WRITE_BUFFERS_MAX,
     new_block_cache,
@@ -53,9 +54,6 @@ _SAMPLE_INTERVAL_S = 0.05
 _BULK_BATCH_BYTES = 32 << 10
 
 RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
-# Levels 0 and 1 are compacted as a whole. That takes the space of this many write buffers,
-# regardless of how much is stored.
-_COMPACTION_WRITE_BUFFERS = 10
 
 # These failures to open are caused by the environment and not by the data, so a retry may succeed.
 _ENVIRONMENT_ERRORS = (
@@ -110,7 +108,7 @@ class RocksEngine:
         self._database = database
         self._cache = cache
         self._cache_bytes = settings.block_cache_bytes
-        self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
+        self._compaction_bytes_max = COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
         self._mark = mark
         self._path = path
         self.commit_number = mark.number  # of the last batch written
@@ -304,19 +302,19 @@ class RocksEngine:
 
     # Maintenance
 
-    async def compact_range(
-        self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
-    ) -> None:
-        """Frees the space of deleted data in begin <= key < end, including values in blob files.
-
-        Compactions run one at a time in a thread, and may take minutes. Raises StorageError.
-        """
+    async def compact_range(self, begin: bytes, end: bytes, *, is_forced: bool = True) -> None:
+        """Compactions run one at a time in a thread, and may take minutes. Raises StorageError."""
         self._write_open_batch()
-        await self._compactor.compact(begin, end, rewritten_bytes_max)
+        await self._compactor.compact(begin, end, is_forced)
+        self._space_sampled_at = 0.0
 
-    async def collect_garbage(self, is_due: bool) -> None:
-        """Turns blob garbage collection in automatic compactions on or off."""
-        await self._compactor.collect_garbage(is_due)
+    async def blob_files(self) -> list[BlobFile]:
+        return await self._compactor.blob_files()
+
+    async def rewrite_blobs(self, last_number: int) -> None:
+        self._write_open_batch()
+        await self._compactor.rewrite_blobs(last_number)
+        self._space_sampled_at = 0.0
 
     def release_memory(self) -> None:
         """Empties the block cache, and starts to flush the memtable. Raises StorageError."""
@@ -327,7 +325,13 @@ class RocksEngine:
 
     def stored_bytes(self) -> int:
         """Returns the size of the live files, excluding the write-ahead log."""
-        return self.figure("live-sst-files-size") + self.figure("live-blob-file-size")
+        return self.table_bytes() + self.figure("live-blob-file-size")
+
+    def table_bytes(self) -> int:
+        return self.figure("live-sst-files-size")
+
+    def pinned_bytes(self) -> int:
+        return max(0, self.figure("total-blob-file-size") - self.figure("live-blob-file-size"))
 
     def garbage_bytes(self) -> int:
         """Returns the size of the blob garbage that compactions have found so far."""
@@ -335,7 +339,7 @@ class RocksEngine:
 
     def compaction_bytes(self) -> int:
         """Returns the space that a compaction needs for tables before it can delete its inputs."""
-        return min(self.figure("live-sst-files-size"), self._compaction_bytes_max)
+        return min(self.table_bytes(), self._compaction_bytes_max)
 
     def disk_free_bytes(self) -> int:
         """Returns the file system space available to this process. Raises StorageError."""

@@ -11,9 +11,9 @@ from node.base.config import default_of
 
 WRITE_BUFFERS_MAX = 8
 LEVEL_ZERO_FILES_MAX = 60
-# The share of the blob files, oldest first, whose live values a compaction rewrites. RocksDB does
-# so whether or not a file contains garbage, so the share is zero until the Compactor raises it.
-BLOB_AGE_CUTOFF = 0.0
+# A compaction takes the space of about this many write buffers, regardless of how much is stored.
+# That is the size of levels 0 and 1, which are compacted as a whole.
+COMPACTION_WRITE_BUFFERS = 10
 _BYTES_PER_SYNC = 1 << 20
 _BLOCK_BYTES = 16 << 10
 
@@ -92,15 +92,18 @@ def _options(settings: EngineSettings, cache: rocksdict.Cache) -> rocksdict.Opti
     options.set_hard_pending_compaction_bytes_limit(0)
     options.set_max_bytes_for_level_base(4 * settings.write_buffer_bytes)
     options.set_target_file_size_base(settings.write_buffer_bytes)
+    options.set_max_compaction_bytes(COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes)
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
     # Producers compress their batches. Compressing blobs again would slow writes and reads.
     options.set_enable_blob_files(True)
     options.set_min_blob_size(4 << 10)
-    options.set_blob_file_size(64 << 20)
+    # Reclaiming needs room for at least one file. A flush, which can exceed its buffer, fills one.
+    options.set_blob_file_size(settings.write_buffer_bytes * 5 // 4)
     options.set_blob_compression_type(rocksdict.DBCompressionType.none())
+    # RocksDB rewrites the oldest blob files whether or not they contain garbage, and whether or not
+    # the disk has room. Their share is therefore zero, except while the Compactor raises it.
     options.set_enable_blob_gc(True)
-    options.set_blob_gc_age_cutoff(BLOB_AGE_CUTOFF)
-    options.set_blob_gc_force_threshold(0.5)
+    options.set_blob_gc_age_cutoff(0.0)
     table = rocksdict.BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_cache_index_and_filter_blocks(True)

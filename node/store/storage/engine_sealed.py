@@ -76,7 +76,10 @@ class SealedEngine(_Reader):
         self.start_sync = inner.start_sync
         self.compact_range = inner.compact_range
         self.compaction_bytes = inner.compaction_bytes
-        self.collect_garbage = inner.collect_garbage
+        self.blob_files = inner.blob_files
+        self.rewrite_blobs = inner.rewrite_blobs
+        self.table_bytes = inner.table_bytes
+        self.pinned_bytes = inner.pinned_bytes
         self.stored_bytes = inner.stored_bytes
         self.garbage_bytes = inner.garbage_bytes
         self.disk_free_bytes = inner.disk_free_bytes
