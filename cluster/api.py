@@ -416,9 +416,10 @@ class Cluster:
         """The reservations on this node's disk."""
         return self.host.space
 
-    def set_disk_full(self, disk_full: bool) -> None:
-        """Sets whether this node has too little disk space to accept records."""
-        self.host.set_disk_full(disk_full)
+    def set_disk_full(self, disk_full: bool, reserve_bytes: int = 0) -> None:
+        """Sets whether this node has too little disk space to accept records, and how much it then
+        still takes of small partitions and dead letters."""
+        self.host.set_disk_full(disk_full, reserve_bytes)
 
     async def hand_over_leaderships(self, *, within_s: float) -> int:
         """Transfers this node's leaderships to others for up to `within_s`. Returns the number of
@@ -485,6 +486,10 @@ class Cluster:
         """
         peers = self.host.peers
         return not (peers.full and peers.need_full_disk(group.configuration.voters))
+
+    def reserve_bytes(self, group: Group) -> int:
+        """Returns how much a group led here can still store, although it depends on a full disk."""
+        return self.host.peers.reserve_bytes(group.configuration.voters)
 
     def keeps_up(self, group: Group) -> bool:
         """Returns whether the group has a leader, and the local replica has accepted everything

@@ -270,9 +270,9 @@ class Host:
             return not self._outbox.avoids_leadership
         return self.peers.may_lead(node_id)
 
-    def set_disk_full(self, disk_full: bool) -> None:
+    def set_disk_full(self, disk_full: bool, reserve_bytes: int = 0) -> None:
         """Sets whether this node rejects records. Peers learn it from the next NodeBeat."""
-        self.peers.set_full(self.node_id, disk_full)
+        self.peers.set_full(self.node_id, disk_full, reserve_bytes)
 
     def node_alive(self, node_id: int) -> bool:
         return node_id == self.node_id or self.peers.is_alive(node_id)

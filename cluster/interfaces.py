@@ -479,6 +479,7 @@ class NodeBeat:
     disk_full           it rejects records, and may soon reject other entries too
     ignored_jump_ms     its wall clock minus its steady clock (cluster_time.py)
     unconfirmed_ms      its steady clock minus its confirmed time
+    reserve_bytes       with `disk_full`, what it can still store (`SpaceAccount.reserve_bytes`)
     """
 
     wall_ms: int
@@ -488,6 +489,7 @@ class NodeBeat:
     disk_full: bool = False
     ignored_jump_ms: int = 0
     unconfirmed_ms: int = 0
+    reserve_bytes: int = 0
 
 
 @dataclass(slots=True)

@@ -64,7 +64,8 @@ class Peers:
         # timestamp that is too late cannot be taken back.
         self._median_base_ms = self._wall_base_ms()
         self.machines: dict[int, int] = {}  # see machine_median
-        self.full: dict[int, None] = {}  # nodes last known to have full disks, including this one
+        # The nodes last known to have full disks, including this one, and their `reserve_bytes`.
+        self.full: dict[int, int] = {}
         self._nodes: dict[int, PeerState] = {}
         self.replica_nodes: dict[int, int] = {}  # node ids by replica id
         self._replicas: dict[int, dict[int, None]] = {}  # group -> replicas whose nodes are known
@@ -113,9 +114,9 @@ class Peers:
         state = self._nodes.get(node_id)
         return state is not None and state.alive and not state.avoids_leadership
 
-    def set_full(self, node_id: int, is_full: bool) -> None:
+    def set_full(self, node_id: int, is_full: bool, reserve_bytes: int) -> None:
         if is_full:
-            self.full[node_id] = None
+            self.full[node_id] = reserve_bytes
         else:
             self.full.pop(node_id, None)
 
@@ -130,6 +131,18 @@ class Peers:
         nodes = [self.node_of(voter) for voter in voters]
         with_room = sum(map(self.has_room, nodes))
         return 2 * with_room <= len(nodes) and any(node_id in self.full for node_id in nodes)
+
+    def reserve_bytes(self, voters: Sequence[int]) -> int:
+        """Returns how much this node and a quorum of `voters` can store, if that takes a full
+        disk. The result is 0 otherwise."""
+        limits = [self.full[self.node_id]] if self.node_id in self.full else []
+        if self.need_full_disk(voters):
+            nodes = [self.node_of(voter) for voter in voters]
+            lacking = len(nodes) // 2 + 1 - sum(map(self.has_room, nodes))
+            alive = (node for node in nodes if node == self.node_id or self.is_alive(node))
+            reserves = sorted(self.full[node] for node in alive if node in self.full)
+            limits.append(reserves[-lacking] if len(reserves) >= lacking else 0)
+        return min(limits, default=0)
 
     def heard(self, peer: Peer, beat: NodeBeat | None) -> News:
         """Records a message from `peer`, and returns whether it has come back or restarted."""
@@ -147,7 +160,7 @@ class Peers:
         if beat is not None:
             state.wall_base_ms = beat.wall_ms - self._clock.monotonic_ms()
             state.avoids_leadership = beat.avoids_leadership
-            self.set_full(peer.node_id, beat.disk_full)
+            self.set_full(peer.node_id, beat.disk_full, beat.reserve_bytes)
             if beat.asks_leads:
                 self.resend_leads(peer.node_id)
             if beat.leads is not None:

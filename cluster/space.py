@@ -66,6 +66,15 @@ class SpaceAccount:
         lasting = (one for one in self._reservations if one.purpose is not Purpose.COMPACTION)
         return sum(one.size_bytes for one in lasting)
 
+    def reserve_bytes(self) -> int:
+        """Returns what a full disk can store until it stops replicating. Raises StorageError."""
+        return max(0, self._engine.room_bytes - self.incoming_bytes() - self._room_bytes_min)
+
+    def admits_dead_letters(self, reserve_bytes: int) -> bool:
+        """Dead letters free the space of their source, so they may use the reserve. But nobody may
+        be consuming them, so they leave a part of it to small partitions."""
+        return reserve_bytes > self._room_bytes_min * 3 // 8
+
     @contextmanager
     def reserve(self, size_bytes: int, purpose: Purpose) -> Iterator[Reservation]:
         """Holds space until the block ends. Raises NotEnoughSpace or StorageError."""

@@ -120,9 +120,16 @@ class Outbox:
             messages = outbox.get(node_id, [])
             node_beat = None
             if includes_beat:
-                leads = self._peers.leads_for(node_id)
-                asks = self._peers.asks_leads(node_id)
-                full = self._peers.node_id in self._peers.full
-                wall_ms, *jumps_ms = self._time.own_times_ms()
-                node_beat = NodeBeat(wall_ms, leads, self.avoids_leadership, asks, full, *jumps_ms)
+                peers = self._peers
+                wall_ms, ignored_jump_ms, unconfirmed_ms = self._time.own_times_ms()
+                node_beat = NodeBeat(
+                    wall_ms=wall_ms,
+                    leads=peers.leads_for(node_id),
+                    avoids_leadership=self.avoids_leadership,
+                    asks_leads=peers.asks_leads(node_id),
+                    disk_full=peers.node_id in peers.full,
+                    ignored_jump_ms=ignored_jump_ms,
+                    unconfirmed_ms=unconfirmed_ms,
+                    reserve_bytes=peers.full.get(peers.node_id, 0),
+                )
             self._transport.send(node_id, Envelope(node_beat, messages))

@@ -264,6 +264,7 @@ def _encode_beat(beat: NodeBeat) -> pb.NodeBeat:
         disk_full=beat.disk_full,
         ignored_jump_ms=beat.ignored_jump_ms,
         unconfirmed_ms=beat.unconfirmed_ms,
+        reserve_bytes=beat.reserve_bytes,
     )
     if beat.leads is not None:
         wire.leads.version, wire.leads.since = beat.leads.version, beat.leads.since
@@ -406,7 +407,8 @@ def _decode_beat(wire: pb.NodeBeat) -> NodeBeat:
         groups = tuple(zip(group_ids, terms, strict=True))
         leads = Leads(groups, wire.leads.version, wire.leads.since)
     flags = wire.avoids_leadership, wire.asks_leads, wire.disk_full
-    return NodeBeat(wire.wall_ms, leads, *flags, wire.ignored_jump_ms, wire.unconfirmed_ms)
+    jumps_ms = wire.ignored_jump_ms, wire.unconfirmed_ms
+    return NodeBeat(wire.wall_ms, leads, *flags, *jumps_ms, wire.reserve_bytes)
 
 
 def _decode_meta(wire: pb.CheckpointMeta) -> CheckpointMeta:

@@ -318,7 +318,7 @@ class Node:
             hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
-            incoming_bytes=broker.cluster.space.incoming_bytes,
+            space=broker.cluster.space,
             set_aside=set_aside.SetAsideData(folder.path, folder.keyring),
             encryption=self._encryption,
         )

@@ -92,6 +92,7 @@ from node.delivery.redis_groups.service import RedisGroupService
 from node.delivery.service import ConsumeService
 from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
+from node.log.produce.disk_admission import DiskAdmission
 from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
@@ -545,7 +546,8 @@ class Services:
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
         admin = AdminApi(self._admin, admission, connections, self._barrier)
-        routing = RoutingApi(self._routing, queues, admission, usage, self._disk)
+        disk = DiskAdmission(router, self._disk)
+        routing = RoutingApi(self._routing, queues, admission, usage, disk)
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
         )

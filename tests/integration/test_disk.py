@@ -77,26 +77,29 @@ async def test_a_full_disk_refuses_appends_until_there_is_room(tmp_path: Path, t
             await connect(cluster.servers) as client,
             stubs(cluster.servers) as node,
         ):
-            await client.admin.create_topic(topic)
+            await client.admin.create_topic(topic, record_bytes_max=10 << 20)
             request = messaging_pb2.ProduceRequest(topic=topic, batch=batch(b"x"), partition=0)
-            await node.messaging.Produce(request, timeout=TIMEOUT_S)
+            for _ in range(3):
+                await client.send(topic, bytes(3 << 20))
             filler = disk / "filler"
-            filler.write_bytes(bytes(140 << 20))
+            filler.write_bytes(bytes(120 << 20))
 
             async def refused(*, wanted: bool) -> bool:
                 return (await nodes(client))[1].disk_full != wanted
 
             await until_none(partial(refused, wanted=True))
+            await client.admin.create_topic("small")
+            await client.send("small", b"x")
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await node.messaging.Produce(request, timeout=TIMEOUT_S)
             assert caught.value.code() == grpc.StatusCode.ABORTED
             assert dict(caught.value.trailing_metadata())["quorumq-reason"] == "DISK_FULL"
-            assert len((await read_all(cluster.servers, topic))[0]) == 1
+            assert len((await read_all(cluster.servers, topic))[0]) == 3
 
             filler.unlink()
             await until_none(partial(refused, wanted=False))
             stored = await node.messaging.Produce(request, timeout=TIMEOUT_S)
-            assert stored.base_offset == 1
+            assert stored.base_offset == 3
 
 
 @pytest.mark.longer

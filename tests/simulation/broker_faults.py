@@ -165,7 +165,7 @@ class Faults:
             is_full = room_bytes is not None
             node.disk.full = is_full
             node.engine.room_bytes = 1 << 40 if room_bytes is None else room_bytes
-            node.broker.cluster.set_disk_full(is_full)
+            node.broker.cluster.set_disk_full(is_full, node.broker.cluster.space.reserve_bytes())
             node.broker.cluster.set_avoids_leadership(is_full)
 
     async def hang_a_disk(self) -> None:

@@ -23,13 +23,13 @@ from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.work.steps import Steps
+from node.log.produce.disk_admission import DiskAdmission
 from node.log.produce.send_queues import no_room
 from node.messaging.routing.arguments import ARGUMENTS_READ_MAX as ARGUMENTS_READ_MAX
 from node.messaging.routing.copies import Failures, RoutedMessage
 from node.messaging.routing.router import Route
 from node.messaging.routing.service import RoutingCore
 from node.store.metadata.routing.model import StoredBinding
-from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
 
@@ -54,7 +54,7 @@ class RoutingApi:
         queues: QueueApi,
         admission: Admission,
         usage: NamespaceUsage,
-        disk: DiskRoom,
+        disk: DiskAdmission,
     ) -> None:
         self.barrier = core.barrier
         self.work = core.work

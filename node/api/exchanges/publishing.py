@@ -26,6 +26,7 @@ from node.base.records.ingest import BatchRefused
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
 from node.base.work.runners import NotQuick
+from node.log.produce.disk_admission import ANSWER_LIFETIME_S, DiskAdmission
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.copies import (
     COPY_BYTES,
@@ -51,7 +52,6 @@ from node.messaging.routing.topology import no_exchange
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
-from node.store.storage.disk_watch import DiskRoom
 from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
 from quorumq.v1.records_pb2 import Record
 
@@ -65,7 +65,7 @@ __all__ = [
 ]
 
 _MISSING_MAX = 32
-# A paused caller checks this often whether its quotas or the disk allow it to continue.
+# A paused caller checks this often whether its quotas allow it to continue.
 _PAUSE_STEP_S = 0.25
 
 
@@ -82,14 +82,15 @@ class ExchangePublisher(OrderedPublisher):
         core: RoutingCore,
         admission: Admission,
         usage: NamespaceUsage,
-        disk: DiskRoom,
+        disk_admission: DiskAdmission,
         ticket: Ticket,
         on_refusal: RefusalListener | None = None,
     ) -> None:
         super().__init__(core, ticket.context.restricted_user, on_refusal)
         self._admission = admission
         self._usage = usage
-        self._disk = disk
+        self._disk = disk_admission.disk
+        self._disk_admission = disk_admission
         self._ticket = ticket
         self._context = ticket.context
         self._namespace = ticket.context.namespace
@@ -130,6 +131,8 @@ class ExchangePublisher(OrderedPublisher):
             return None
         if route is None or route.exchange.is_internal:
             return None
+        if self._disk.full and not self._disk_admission.is_known_to_admit(route.topic_ids):
+            return None
         if not is_current:
             return _provisional(route, keys)
         # The default exchange may lack a queue only because this node's catalog is behind.
@@ -137,6 +140,26 @@ class ExchangePublisher(OrderedPublisher):
         return route if is_final else None
 
     async def resolve(
+        self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
+    ) -> Route:
+        """Works like `look_up`, but waits while a full disk keeps a queue from taking messages."""
+        while True:
+            route = await self.look_up(exchange, keys, headers, record)
+            if not await self.pause_for_disk([route]):
+                return route
+
+    async def pause_for_disk(self, routes: Iterable[Route]) -> bool:
+        """Pauses briefly and returns True if a full disk keeps a queue from taking messages. The
+        caller then routes again, because the remedy may be to unbind or delete that queue."""
+        if not self._disk.full or self._context.deadline is not None:
+            return False  # A caller with a deadline gets the leader's refusal instead.
+        topic_ids = {topic_id: None for route in routes for topic_id in route.topic_ids}
+        if await self._disk_admission.admits(topic_ids):
+            return False
+        await asyncio.sleep(ANSWER_LIFETIME_S)
+        return True
+
+    async def look_up(
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
     ) -> Route:
         """Works like `route`, after catching up with the controller. Raises RequestRefused."""
@@ -173,9 +196,11 @@ class ExchangePublisher(OrderedPublisher):
 
     def may_send(self, route: Route) -> bool:
         """Replaces `route` for a caller that has a route to one topic or queue. If it returns
-        False, `admit` has to decide."""
+        False, `admit` and `pause_for_disk` have to decide."""
         is_valid = self._barrier.is_current() or route.is_provisional
         if not is_valid or self._ticket.revocation is not None:
+            return False
+        if self._disk.full and not self._disk_admission.is_known_to_admit(route.topic_ids):
             return False
         is_unrestricted = self._context.authorizer is None
         return is_unrestricted or all(map(self._context.has, _sending_rights(route)))
@@ -281,7 +306,7 @@ class ExchangePublisher(OrderedPublisher):
 
     @property
     def has_room(self) -> bool:
-        """Returns whether the quotas, the disk and the queues of the last messages allow more."""
+        """Returns whether the quotas and the queues of the last messages allow more."""
         return not self._sequence.submissions and not self._pause_s() and super().has_room
 
     async def room(self) -> None:
@@ -289,6 +314,13 @@ class ExchangePublisher(OrderedPublisher):
         await super().room()
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
+
+    async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
+        """Waits until messages that were routed earlier can be stored."""
+        if not self.has_room:
+            await self.room()
+        while await self.pause_for_disk(message.route for message in messages):
+            pass
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""
@@ -314,7 +346,7 @@ class ExchangePublisher(OrderedPublisher):
         done(failures)
 
     def _pause_s(self) -> float:
-        if self._disk.full or self._storage_refusal() is not None:
+        if self._storage_refusal() is not None:
             return _PAUSE_STEP_S
         if self._context.authorizer is None:
             return 0.0

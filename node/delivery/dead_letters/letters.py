@@ -18,7 +18,7 @@ from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.errors import RequestRefused
 from node.log.produce.overflow import AppendGate
 from node.partition.commands import Append, Appended
-from node.store.metadata.partition_router import PartitionRouter, propose
+from node.store.metadata.partition_router import SMALL_PARTITION_SHARE, PartitionRouter, propose
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
@@ -162,7 +162,9 @@ async def store_once(
     if topic and settings_of(topic).uses_append_time:
         mark_batch(append, APPEND_TIMED)
     while True:
-        router.refuse_if_full(local, disk_full=disk.full)
+        router.refuse_if_full(
+            local, disk_full=disk.full, reserve_share=SMALL_PARTITION_SHARE, is_dead_letter=True
+        )
         host = router.instances.host(local.group_id) or local
         if local.backup_hold.is_active or host.backup_hold.is_active:
             raise RequestRefused("THROTTLED", "a backup is capturing the partition")

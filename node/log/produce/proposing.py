@@ -21,6 +21,7 @@ from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedB
 from node.log.produce.send_context import SendContext
 from node.partition.append_runs import run_places
 from node.partition.commands import Append
+from node.store.metadata.partition_router import SMALL_PARTITION_SHARE
 from node.store.replica import codec
 from node.store.replica.instance_group import propose_commands
 from node.store.replica.local import LocalReplica
@@ -45,10 +46,12 @@ def propose_batch(
 ) -> ProposalResult:
     """Proposes the batch if possible. After Delay.VALIDATING, `resume` is called when the caller
     should try again. For a parked instance, `local` is the replica of its shared group."""
+    is_parked = local.group_id != batch.group_id
+    reserve_share = 0.0 if is_parked else SMALL_PARTITION_SHARE  # Only loading tells its size.
     try:
-        node.router.refuse_if_full(local, disk_full=node.disk.full)
+        node.router.refuse_if_full(local, disk_full=node.disk.full, reserve_share=reserve_share)
     except RequestRefused as refused:
-        return refused.error
+        return Delay.PARKED if is_parked else refused.error
     if node.engine.pressure >= 1.0:
         return Delay.BUSY  # The budgets fill up meanwhile, which slows the producers.
     if batch.append is None and batch.paced_check is None:

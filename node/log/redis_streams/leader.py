@@ -62,7 +62,12 @@ from node.partition.redis_streams.ids import (
     unpack_ids,
 )
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.store.metadata.partition_router import (
+    SMALL_PARTITION_SHARE,
+    LeaderNotReady,
+    PartitionRouter,
+    topic_deleted,
+)
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
@@ -250,7 +255,9 @@ class RedisStreamLeader:
 
     async def _ingest(self, local: LocalReplica, topic: Topic, batch: bytes) -> Append:
         """Validates a batch, unless the replica cannot take records now."""
-        self._router.refuse_if_full(local, disk_full=self._node.disk.full)
+        self._router.refuse_if_full(
+            local, disk_full=self._node.disk.full, reserve_share=SMALL_PARTITION_SHARE
+        )
         if self._node.engine.pressure >= 1.0:
             raise LeaderNotReady("the disk is behind")
         await pause_if_large(len(batch))

@@ -257,7 +257,8 @@ class ChannelPublishing:
     async def _commit(self, transaction: TransactionBuffer) -> None:
         if self._publisher is not None and transaction.messages:
             await self._publisher.progress.wait()  # Messages from before tx.select come first.
-            await self._wait_for_room(self._publisher)
+            room = self._publisher.room_to_commit(transaction.messages)
+            await _wait_as_blocked(self._channel.connection, room)
         messages, return_frames = self._end_transaction(transaction)
         self._client.published += len(messages)
         if self._api.transactions.is_available:

@@ -25,7 +25,7 @@ from cluster.api import (
     PeerMethod,
     peer_method,
 )
-from cluster.interfaces import StorageError
+from cluster.interfaces import CorruptRow, StorageError
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, not_enabled
 from node.base.rpc.fan_out import ask_all
@@ -52,6 +52,7 @@ from quorumq.channel import Kind, M, N, Q, R, method
 from quorumq.v1 import errors_pb2 as pb
 
 __all__ = [
+    "SMALL_PARTITION_SHARE",
     "DeletedInDoubt",
     "LeaderNotReady",
     "PartitionOperation",
@@ -63,6 +64,8 @@ __all__ = [
     "require_topic",
     "topic_deleted",
 ]
+
+SMALL_PARTITION_SHARE = 1 / 8  # the usual `reserve_share` of `refuse_if_full`
 
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
@@ -503,15 +506,32 @@ class PartitionRouter:
         if not local.store.leader_term:
             raise NotLeader("leadership was lost meanwhile")
 
-    def refuse_if_full(self, local: LocalReplica, *, disk_full: bool) -> None:
+    def refuse_if_full(
+        self,
+        local: LocalReplica,
+        *,
+        disk_full: bool,
+        reserve_share: float = 0.0,
+        is_dead_letter: bool = False,
+    ) -> None:
         """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
-        because this node's disk is full (`disk_full`) or too few replicas have space."""
+        because this node's disk is full (`disk_full`) or too few replicas have space.
+
+        The partition is exempt while it holds less than `reserve_share` of the disks' remaining
+        reserve. That limit falls as the reserve does, so each further backlog takes less of it.
+        """
+        if not disk_full and self._cluster.takes_records(local.raft):
+            return
+        reserve_bytes = self._cluster.reserve_bytes(local.raft)
+        if is_dead_letter and self._cluster.space.admits_dead_letters(reserve_bytes):
+            return
+        with suppress(CorruptRow):
+            if local.store.local_bytes() < reserve_bytes * reserve_share:
+                return
         if disk_full:
             node_id = self.catalog.machine_of(self.node_id)
             raise RequestRefused("DISK_FULL", f"node {node_id} has no disk room")
-        if not self._cluster.takes_records(local.raft):
-            text = "too few live replicas of the partition have disk room"
-            raise RequestRefused("DISK_FULL", text)
+        raise RequestRefused("DISK_FULL", "too few live replicas of the partition have disk room")
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
         """Repairs or fetches the data that a read has failed on. Returns whether it succeeded."""

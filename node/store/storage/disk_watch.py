@@ -1,8 +1,9 @@
 """Monitors the free space and the flush latency of the node's disk.
 
 A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
-rejects appends and transfers its leaderships once. It still serves reads and follows, so that no
-group loses its quorum, and it accepts appends again when space returns.
+transfers its leaderships once, and accepts only dead letters and the appends of small partitions.
+It still serves reads and follows, so that no group loses its quorum, and it accepts all appends
+again when space returns.
 
 A node whose flushes stay slow also transfers its leaderships: it is adequate as a follower, but as
 a leader it would delay every request. While either condition lasts, the node asks its peers to give
@@ -17,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Protocol
 
+from cluster.space import SpaceAccount
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
 from node.store.storage.encryption import Encryption
@@ -72,9 +74,8 @@ class DiskWatch:
     flush_slow_ms: int
     hand_over: Callable[[], Awaitable[None]]
     set_avoids_leadership: Callable[[bool], None]
-    set_disk_full: Callable[[bool], None]
-    # The space that catch-ups and moves have reserved in the account of cluster/space.py.
-    incoming_bytes: Callable[[], int] = int
+    set_disk_full: Callable[[bool, int], None]
+    space: SpaceAccount
     set_aside: SetAsideData = field(default_factory=lambda: SetAsideData(None))
     encryption: Encryption | None = None
 
@@ -82,6 +83,7 @@ class DiskWatch:
         self._flushes_before_slow = 0  # the flush count before the current run of slow ones
         self._slow_until = 0.0
         self._is_stalled = False
+        self._is_handover_due = False
         self.full = False
         self.free_bytes = self._disk.disk_free_bytes()
 
@@ -97,29 +99,34 @@ class DiskWatch:
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
-        unreserved_bytes = self.free_bytes - self.incoming_bytes()
+        unreserved_bytes = self.free_bytes - self.space.incoming_bytes()
         if not self.full and unreserved_bytes < self.disk_free_bytes_min:
             self.full = True
-            self.set_disk_full(True)
+            self.set_disk_full(True, self.space.reserve_bytes())
             self.set_avoids_leadership(True)
             logger.error(
                 "the disk has %d bytes free, less than %d: this node refuses records",
                 unreserved_bytes,
                 self.disk_free_bytes_min,
             )
-            await self.hand_over()
+            self._is_handover_due = True
         elif self.full and unreserved_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
-            self.set_disk_full(False)
+            self.set_disk_full(False, 0)
             logger.warning(
                 "the disk has %d bytes free again: this node takes records", self.free_bytes
             )
             self._disk.restore_ballast()
+        elif self.full:
+            self.set_disk_full(True, self.space.reserve_bytes())
 
     async def check_latency(self) -> None:
         """Hands over the leaderships after a run of slow flushes, and then avoids leadership until
         the cooldown ends. Each further slow flush restarts the cooldown."""
         self._log_stall()
+        if self._is_handover_due:  # `check_space` must go on reporting the reserve meanwhile.
+            self._is_handover_due = False
+            await self.hand_over()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()
         has_slow_flush = mean_ms >= self.flush_slow_ms and flushes > self._flushes_before_slow

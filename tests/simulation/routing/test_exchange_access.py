@@ -91,8 +91,6 @@ async def test_an_open_publisher_is_paced_and_loses_revoked_rights(setup):
     began = asyncio.get_running_loop().time()
     await publisher.room()
     assert 2 <= asyncio.get_running_loop().time() - began < 2.5
-    setup.cluster.nodes[2].disk.full = True
-    assert not publisher.has_room
 
     await setup.revoke("sender", "produce default/amq.*")
     await asyncio.sleep(2)

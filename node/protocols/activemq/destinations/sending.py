@@ -133,8 +133,7 @@ class Sender:
         publisher = await self.publisher()
         if messages:
             await self.progress.wait()
-            if not publisher.has_room:
-                await publisher.room()
+            await publisher.room_to_commit(messages)
         api = parts.api.transactions
         if transaction.schedules:
             session = api.new_creating_session()
@@ -171,6 +170,8 @@ class Sender:
                 await self._route_slowly(send, message.exchange, publisher)
                 return
             copies = await self.prepare(message.destination, message.new_queue)
+            while await publisher.pause_for_disk(copy.target.route for copy in copies):
+                copies = await self.prepare(message.destination, message.new_queue)
             members = message.destination.parts()
             if not copies and any(member.is_pattern and not member.is_topic for member in members):
                 # ActiveMQ and RabbitMQ keep such a message, so it must not be dropped silently.

@@ -192,7 +192,7 @@ class AddressedTarget(ExchangeTarget):
         await super().start()
         exchange, key, _, _ = self._address
         try:
-            route = await self.publisher.resolve(exchange, (key,), tuple)  # no headers
+            route = await self.publisher.look_up(exchange, (key,), tuple)  # no headers
             if not (exchange or route.is_routed):
                 raise not_found("queue", key, self._link.peer.context.namespace)
         except BaseException as failure:

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from cluster.space import Purpose, SpaceAccount
 from cluster.tasks import TaskGroup
 from node.store.storage.disk_watch import DiskWatch
 from tests.simulation.loop import run_simulation
+from tests.simulation.memory_engine import MemoryEngine
 
 FREE_MIN = 1_000
 SLOW_MS = 1_500
@@ -60,6 +62,7 @@ class Harness:
         self.hand_over_s = 0.0
         self.avoids_leadership = False
         self.disk_full = False
+        self.space = SpaceAccount(MemoryEngine(), room_bytes_min=FREE_MIN // 2)
         self.watch = DiskWatch(
             self.disk,
             disk_free_bytes_min=FREE_MIN,
@@ -67,6 +70,7 @@ class Harness:
             hand_over=self._hand_over,
             set_avoids_leadership=self._set_avoids_leadership,
             set_disk_full=self._set_disk_full,
+            space=self.space,
         )
 
     async def _hand_over(self) -> None:
@@ -76,7 +80,7 @@ class Harness:
     def _set_avoids_leadership(self, avoids_leadership: bool) -> None:
         self.avoids_leadership = avoids_leadership
 
-    def _set_disk_full(self, disk_full: bool) -> None:
+    def _set_disk_full(self, disk_full: bool, _reserve_bytes: int) -> None:
         self.disk_full = disk_full
 
     async def looks(self, count: int, before_each: Callable[[], Any]) -> None:
@@ -194,3 +198,19 @@ def test_the_log_tells_of_a_disk_that_hangs(caplog: pytest.LogCaptureFixture) ->
         "the disk has not finished a flush for 6 s: this node stores nothing until then",
         "the disk flushes again",
     ]
+
+
+@pytest.mark.parametrize(
+    ("purpose", "is_full"), [(Purpose.MOVE, True), (Purpose.COMPACTION, False)]
+)
+def test_records_cannot_take_the_space_that_a_copy_will_fill(purpose, is_full):
+    async def scenario(_):
+        harness = Harness()
+        harness.disk.free = 2 * FREE_MIN
+        with harness.space.reserve(FREE_MIN + 1, purpose):
+            await check(harness.watch)
+            assert harness.watch.full is is_full
+        await check(harness.watch)
+        assert not harness.watch.full
+
+    run_simulation(scenario, 1)
