@@ -74,6 +74,26 @@ def test_messages_cross_to_and_from_amqp(cluster, connect, name) -> None:
     assert (got.body, got.headers["correlation-id"], got.headers["n"]) == ("po\0ng", "7", "5")
 
 
+def test_exchanges_connect_stomp_and_amqp(cluster, connect, name) -> None:
+    peer = connect()
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[2].amqp_url)) as amqp:
+        channel = amqp.channel()
+        channel.exchange_declare(name, "headers")
+        queue = channel.queue_declare("", exclusive=True).method.queue
+        channel.queue_bind(queue, name, arguments={"color": "red"})
+        for color in ("blue", "red"):
+            peer.send(f"/exchange/{name}/key", color, color=color)
+        peer.send(f"/amq/queue/{queue}", "direct")
+        deliveries = channel.consume(queue, auto_ack=True, inactivity_timeout=30)
+        method, _, body = next(deliveries)
+        assert (method.exchange, method.routing_key, body) == (name, "key", b"red")
+        assert next(deliveries)[2] == b"direct"
+        peer.subscribe(f"/exchange/{name}")
+        channel.basic_publish(name, "back", b"answer")
+    (got,) = peer.take()
+    assert (got.headers["destination"], got.body) == (f"/exchange/{name}/back", "answer")
+
+
 async def test_tls_and_logins_apply_to_both_ports(name) -> None:
     def check(cluster: LocalCluster) -> None:
         node, ca_file = cluster.nodes[1], str(cluster.tls.ca_file)
