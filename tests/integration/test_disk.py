@@ -12,6 +12,7 @@ import pytest
 from node.local_cluster import LocalCluster
 from quorumq import Client, Producer, connect
 from quorumq.v1 import messaging_pb2
+from tests.integration.command import quorumq
 from tests.integration.disks import disk_use, small_disk
 from tests.integration.stubs import TIMEOUT_S, batch, read_all, stubs
 from tests.integration.watching import nodes, until_none
@@ -90,6 +91,8 @@ async def test_a_full_disk_refuses_appends_until_there_is_room(tmp_path: Path, t
             await until_none(partial(refused, wanted=True))
             await client.admin.create_topic("small")
             await client.send("small", b"x")
+            health = await quorumq(cluster, "cluster", "health")
+            assert f"{topic} holds 9.0 MiB of disk space" in health.err
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await node.messaging.Produce(request, timeout=TIMEOUT_S)
             assert caught.value.code() == grpc.StatusCode.ABORTED

@@ -396,6 +396,13 @@ def scenario(name, case, *, fires):
         summary = re.sub(r"{{ \$labels\.(\w+) }}", lambda found: case.labels[found[1]], summary)
         labels = {**case.labels, **RULES[name]["labels"]}
         alert = {"exp_labels": labels, "exp_annotations": {"summary": summary}}
+        if name in ("QuorumqDiskFull", "QuorumqDiskFilling"):
+            for topic, size in ("mail", 2 << 20), ("jobs", 3 << 30), ("idle", 0):
+                metric = f'quorumq_topic_backlog_bytes{{job="{JOB["job"]}",topic="{topic}"}}'
+                series.append({"series": metric, "values": f"{size}x200"})
+            alert["exp_annotations"]["description"] = (
+                "jobs holds 3GiB. mail holds 2MiB. See docs/operate/operations.md#a-full-disk."
+            )
         checks.append({"alertname": name, "eval_time": f"{case.minute}m", "exp_alerts": [alert]})
     if case.lasts_minutes:
         checks.append({"alertname": name, "eval_time": f"{case.minute + case.lasts_minutes}m"})

@@ -55,6 +55,7 @@ class SimDisk:
     full: bool = False
     set_aside = SetAsideData(None)
     encryption = None
+    full_in_ms = None
 
 
 class SimNode:

@@ -185,6 +185,7 @@ class AdminCluster:
             disk_free_bytes=self.disk.free_bytes,
             disk_total_bytes=self.disk.total_bytes,
             disk_full=self.disk.full,
+            disk_full_in_ms=self.disk.full_in_ms,
             memory_limit_bytes=self.counters.memory_limit_bytes_now,
             memory_used_bytes=self.counters.memory_used_bytes_now,
             memory_alarm=bool(self.counters.memory_alarm_now),

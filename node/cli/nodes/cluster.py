@@ -146,7 +146,10 @@ def health(strict: bool) -> int:
         seen = await _seen(client, current_target())
         if not seen.HasField("controller"):
             return seen, []
-        return seen, await mirror_warnings(client) + await dead_letter_warnings(client)
+        found = await storage.space_warnings(client, seen)
+        found += await mirror_warnings(client)
+        found += await dead_letter_warnings(client)
+        return seen, found
 
     cluster, of_resources = run(check)
     problems = problems_of(cluster)

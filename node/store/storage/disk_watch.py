@@ -21,6 +21,7 @@ from typing import Protocol
 from cluster.space import SpaceAccount
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
+from node.store.storage.disk_forecast import DiskForecast
 from node.store.storage.encryption import Encryption
 from node.store.storage.set_aside import SetAsideData
 
@@ -43,6 +44,8 @@ class DiskRoom(Protocol):
     def total_bytes(self) -> int: ...
     @property
     def full(self) -> bool: ...
+    @property
+    def full_in_ms(self) -> int | None: ...
     @property
     def set_aside(self) -> SetAsideData: ...
     @property
@@ -84,12 +87,20 @@ class DiskWatch:
         self._slow_until = 0.0
         self._is_stalled = False
         self._is_handover_due = False
+        self._forecast = DiskForecast()
         self.full = False
         self.free_bytes = self._disk.disk_free_bytes()
 
     @property
     def total_bytes(self) -> int:
         return self._disk.disk_total_bytes()
+
+    @property
+    def full_in_ms(self) -> int | None:
+        """The time until the node rejects records, if its disk fills steadily."""
+        if self.full:
+            return None
+        return self._forecast.time_to_fill_ms(self.free_bytes - self.disk_free_bytes_min)
 
     async def run(self) -> None:
         """Polls in two tasks, because the disk can fill during a handover, which takes seconds."""
@@ -99,6 +110,7 @@ class DiskWatch:
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
+        self._forecast.add(asyncio.get_running_loop().time(), self.free_bytes)
         unreserved_bytes = self.free_bytes - self.space.incoming_bytes()
         if not self.full and unreserved_bytes < self.disk_free_bytes_min:
             self.full = True

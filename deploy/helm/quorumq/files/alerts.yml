@@ -84,6 +84,8 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses records: its disk has too little room."
+          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
+          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
       - alert: QuorumqMemoryAlarm
         expr: quorumq_memory_alarm == 1
         for: 1m
@@ -120,6 +122,8 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full within a day, as it fills now."
+          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
+          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
       - alert: QuorumqDiskHangs
         # A disk that also blocks writes stops the whole node, which raises QuorumqNodeDown instead.
         expr: quorumq_flush_running_seconds > 5

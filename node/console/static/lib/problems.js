@@ -23,6 +23,8 @@ import { latest, subscriptionIn } from "./statistics.js";
 
 const CLOCK_SKEW_MS_MAX = 500;
 export const DISK_FREE_SHARE_MIN = 0.1;
+const DISK_FILLING_MS_MAX = 6 * 3_600_000;
+const LARGEST_TOPICS = 3;
 const UNSETTLED_MS_MAX = 30 * 60_000;
 const TRANSACTION_MS_MAX = 120_000;
 export const MIRROR_LAG_MS_MAX = 60_000;
@@ -138,6 +140,18 @@ export function isWorkerDown(worker) {
   return worker.state === "NODE_STATE_DEAD" || Boolean(worker.connection_trouble);
 }
 
+/** Returns a sentence for each of the queues and topics that take most disk space.
+ * @param {Sample | undefined} sample */
+function largestTopics(sample) {
+  return (sample?.topics ?? [])
+    .map((it) => ({ name: it.name, bytes: it.stored_bytes - it.remote_bytes }))
+    .filter((it) => it.bytes > 0)
+    .sort((a, b) => b.bytes - a.bytes)
+    .slice(0, LARGEST_TOPICS)
+    .map((it) => `${shortName(it.name)} holds ${size(it.bytes)}. `)
+    .join("");
+}
+
 /** @param {Api.NodeInfo} node
  * @param {Sample | undefined} sample */
 export function* nodeProblems(node, sample) {
@@ -192,9 +206,12 @@ export function* nodeProblems(node, sample) {
     const advice = `It uses ${size(node.memory_used_bytes)} of ${size(node.memory_limit_bytes)}, slows publishers and does not read ahead. Raise memory_limit, or move clients to other nodes.`;
     yield problem("warning", `${name} is near its memory limit`, advice);
   }
-  const free = `It has ${size(node.disk_free_bytes)} free. Add space, or lower the retention of the largest topics.`;
+  const free = `It has ${size(node.disk_free_bytes)} free. ${largestTopics(sample)}Consume or purge a backlog, lower a retention, or add space.`;
+  const fullInMs = node.disk_full_in_ms ?? Infinity;
   if (node.disk_full) {
     yield problem("critical", `${name} rejects records because its disk is full`, free);
+  } else if (fullInMs < DISK_FILLING_MS_MAX) {
+    yield problem("warning", `${name}'s disk will be full in ${duration(fullInMs)}`, free);
   } else if (node.disk_free_bytes < DISK_FREE_SHARE_MIN * node.disk_total_bytes) {
     yield problem("warning", `${name} is low on disk space`, free);
   }

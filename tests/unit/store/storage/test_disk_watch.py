@@ -214,3 +214,24 @@ def test_records_cannot_take_the_space_that_a_copy_will_fill(purpose, is_full):
         assert not harness.watch.full
 
     run_simulation(scenario, 1)
+
+
+@pytest.mark.parametrize(
+    ("used_after", "full_in_s"),
+    [
+        (lambda second: 1_000 * second, 600),
+        (lambda second: 1_000 * second + 50_000 * (second % 30 == 7), 600),
+        (lambda second: 500_000 * (second > 100), None),
+        (lambda second: -second, None),
+    ],
+    ids=["steady", "with compactions", "one burst", "emptying"],
+)
+def test_only_a_disk_that_fills_steadily_has_a_forecast(used_after, full_in_s):
+    async def scenario(_):
+        harness = Harness()
+        for second in range(401):
+            harness.disk.free = FREE_MIN + 1_000_000 - used_after(second)
+            await harness.looks(1, lambda: None)
+        assert harness.watch.full_in_ms == (full_in_s and pytest.approx(1000 * full_in_s, rel=0.05))
+
+    run_simulation(scenario, 1)
