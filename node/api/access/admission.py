@@ -365,7 +365,7 @@ class Admission:
             )
             if context.principal is ANONYMOUS:
                 self._counters.anonymous_requests += 1
-        elif why := self._authenticator.why_invalid(context.principal):
+        elif why := self._authenticator.why_revoked(context.principal):
             raise RequestRefused("UNAUTHENTICATED", why)
 
     def _claimed(self, context: RequestContext) -> Principal:
@@ -394,7 +394,7 @@ class Admission:
 
     def _revocation(self, ticket: Ticket, rights_changed: bool) -> RequestRefused | None:
         context = ticket.context
-        if why := self._authenticator.why_invalid(context.principal):
+        if why := self._authenticator.why_revoked(context.principal):
             return RequestRefused("UNAUTHENTICATED", why)
         if rights_changed and ticket.permissions and not any(map(context.has, ticket.permissions)):
             if self.authorizer.is_loading(context.principal):

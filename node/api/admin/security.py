@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 from google.protobuf.empty_pb2 import Empty
@@ -78,6 +79,10 @@ class SecurityApi:
         self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
         self.create_user = change("CreateUser", service.create_user, _create_user_rule)
         self.alter_user = change("AlterUser", service.alter_user, _alter_user_rule)
+        # This is AlterUser, except that a new `password_hash` leaves the user's connections open.
+        self.replace_hash = change(
+            "AlterUser", partial(service.alter_user, keeps_connections=True), ADMIN_CLUSTER
+        )
         self.delete_user = change("DeleteUser", service.delete_user, ADMIN_CLUSTER)
         self.list_users = query("ListUsers", service.list_users, ADMIN_CLUSTER)
         self.create_token = change("CreateToken", service.create_token, _create_token_rule)

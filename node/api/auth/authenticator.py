@@ -23,6 +23,7 @@ from node.api.auth.credentials import (
     SignedRequest,
 )
 from node.api.auth.failed_logins import FailedLogins
+from node.api.auth.imported_hashes import nonce_of
 from node.api.auth.options import AuthMode, SecurityOptions
 from node.api.auth.permissions import ANONYMOUS, ROOT_NAME, AuthMethod, Principal
 from node.api.auth.scram_exchange import ScramExchange
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _REMEMBERED_MAX = 10_000
+_PASSWORD_CHANGED = "the password was changed"
 
 
 class _SharedRefresh:
@@ -252,7 +254,15 @@ class Authenticator:
         return stored or scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
 
     def why_invalid(self, principal: Principal) -> str:
-        """Returns why an authenticated principal is no longer accepted, or an empty string."""
+        """Returns why remembered credentials no longer admit a caller, or an empty string."""
+        why = self.why_revoked(principal)
+        if why or principal.method is not AuthMethod.PASSWORD:
+            return why
+        user = self._catalog.users_by_number[principal.user_number]
+        return "" if principal.proof == user.password_id else _PASSWORD_CHANGED
+
+    def why_revoked(self, principal: Principal) -> str:
+        """Returns why the principal's open connections and calls must end, or an empty string."""
         method = principal.method
         if 0 < principal.expires_at_ms <= self._wall_ms():
             return f"the {'JWT' if method is AuthMethod.OIDC else method} has expired"
@@ -274,7 +284,8 @@ class Authenticator:
         if is_token and principal.proof not in self._catalog.tokens:
             return f"the {method} was revoked"
         if method is AuthMethod.PASSWORD and principal.proof != user.password_id:
-            return "the password was changed"
+            is_kept = nonce_of(principal.proof) == nonce_of(user.password_id)
+            return "" if is_kept else _PASSWORD_CHANGED
         return ""
 
     def _known(self, presented: Credentials | ClientCertificate) -> Principal | None:
@@ -308,7 +319,7 @@ class Authenticator:
         return Principal(name, method, (), expires_at_ms, user.number, proof)
 
     def _valid(self, principal: Principal) -> Principal:
-        if why := self.why_invalid(principal):
+        if why := self.why_revoked(principal):
             raise _rejected(why)
         return principal
 

@@ -8,6 +8,7 @@ That is quick to attack, so the catalog holds only a SCRAM verifier of the hash,
 from __future__ import annotations
 
 import hashlib
+import re
 import secrets
 from base64 import b64decode
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from node.api.auth import scram
 
 SALT_BYTES = 4
 DIGEST_BYTES = {"sha256": 32, "sha512": 64, "md5": 16}
+_IMPORT_ID = re.compile(r"(?P<nonce>[0-9a-f]{16})-[0-9a-f]{32}")
 
 
 class SaltedHash(NamedTuple):
@@ -47,16 +49,28 @@ class SaltedHash(NamedTuple):
         verifier = scram.make_verifier(self.digest.hex(), scram.SHA_256)
         return f"{self.algorithm}${self.salt.hex()}${verifier}"
 
-    def import_id(self, previous: str) -> str:
-        """Returns `previous` if it was made for this hash, so that setting the same hash again ends
-        no connection. Otherwise it returns a new id. This must run in a thread."""
-        if previous and self._id_with(previous.partition("-")[0]) == previous:
-            return previous
+    def import_id(self, previous: str, *, keeps_connections: bool = False) -> str:
+        """Returns the `password_id` that follows `previous`. This must run in a thread.
+
+        It is unchanged for the same hash, so that setting that again ends no connection.
+        """
+        if previous:
+            successor = self._id_with(nonce_of(previous))
+            if keeps_connections or successor == previous:
+                return successor
         return self._id_with(secrets.token_hex(8))
 
     def _id_with(self, nonce: str) -> str:
         key = hashlib.pbkdf2_hmac("sha256", self.digest, nonce.encode(), scram.ITERATIONS, 16)
         return f"{nonce}-{key.hex()}"
+
+
+def nonce_of(password_id: str) -> str:
+    """Returns the value that a password shares with the hashes that have replaced it without ending
+    its connections. Any other change of the password gives another value."""
+    if imported := _IMPORT_ID.fullmatch(password_id):
+        return imported["nonce"]
+    return hashlib.sha256(password_id.encode()).hexdigest()[:16]
 
 
 def matches(password: str, stored: str, /) -> bool:

@@ -62,7 +62,9 @@ class SecurityAdmin:
         await self._change_catalog(command, Deadline.of(call))
         return pb.CreateUserResponse(user=messages.user_info(self._user(request.name)))
 
-    async def alter_user(self, request: pb.AlterUserRequest, call: Call) -> pb.AlterUserResponse:
+    async def alter_user(
+        self, request: pb.AlterUserRequest, call: Call, *, keeps_connections: bool = False
+    ) -> pb.AlterUserResponse:
         messages.check_user_name(request.name)
         sha256 = ""
         sha512 = ""
@@ -76,7 +78,7 @@ class SecurityAdmin:
         if request.password_hash:
             await self.catch_up(call)
             user = self._catalog.users.get(request.name)
-            imported_hash, import_id = await _new_imported_hash(request, user)
+            imported_hash, import_id = await _new_imported_hash(request, user, keeps_connections)
         command = s.ChangeUser(
             name=request.name,
             sets_password=request.HasField("password") or bool(imported_hash),
@@ -274,7 +276,7 @@ async def _verifiers(password: str, earlier: tuple[str, ...] = ()) -> tuple[str,
 
 
 async def _new_imported_hash(
-    request: pb.AlterUserRequest, user: StoredUser | None
+    request: pb.AlterUserRequest, user: StoredUser | None, keeps_connections: bool
 ) -> tuple[str, str]:
     """Returns the stored form and its id, or empty strings if the user was last given this hash."""
     if request.HasField("password"):
@@ -283,8 +285,10 @@ async def _new_imported_hash(
         parsed = SaltedHash.parse(request.password_hash)
     except ValueError as error:
         raise bad_request("password_hash", str(error)) from None
-    previous = user.import_id if user else ""
-    import_id = await asyncio.to_thread(parsed.import_id, previous)
+    previous = user.password_id if user else ""
+    import_id = await asyncio.to_thread(
+        parsed.import_id, previous, keeps_connections=keeps_connections
+    )
     if import_id == previous:
         return "", ""
     return await asyncio.to_thread(parsed.stored), import_id

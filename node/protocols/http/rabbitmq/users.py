@@ -126,7 +126,10 @@ async def put_user(call: ManagementCall) -> JsonReply:
     ]
     await replace_rights(call, old_rights, common_rights)
     if password_change is not None:
-        await security.alter_user(password_change, call.context)
+        # The Topology Operator salts an unchanged password anew whenever it reconciles.
+        is_hashed = not call.exchange.body.get("password")
+        alter = security.replace_hash if is_hashed else security.alter_user
+        await alter(password_change, call.context)
     await replace_rights(call, common_rights, new_rights)
     return no_content(is_created=not existing)
 
