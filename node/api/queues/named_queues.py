@@ -140,7 +140,7 @@ class NamedQueueApi:
         return self._service.transient.new_owner(on_lost)
 
     async def open(
-        self, name: str, context: RequestContext, owner: QueueOwner
+        self, name: str, context: RequestContext, owner: QueueOwner | None
     ) -> QueueHandle | None:
         """Returns a queue to consume from, if the caller has any right on it."""
         request = pb.GetQueueRequest(name=name)

@@ -152,6 +152,13 @@ _STREAM_ARGUMENTS: _Converters = {
 ARGUMENT_OF_FIELD = {
     field: name for name, (field, _) in (_QUEUE_ARGUMENTS | _STREAM_ARGUMENTS).items() if field
 }
+_KNOWN_ARGUMENTS = (
+    *_QUEUE_ARGUMENTS,
+    *_STREAM_ARGUMENTS,
+    *HASH_ARGUMENTS.values(),
+    ALTERNATE_EXCHANGE,
+    DELAYED_TYPE,
+)
 
 
 def effective_arguments(config: pb.QueueConfig) -> set[str]:
@@ -178,8 +185,6 @@ def queue_config(
     if arguments.get("x-queue-type") == "stream":
         _check_stream(arguments, durable=durable, auto_delete=auto_delete)
         converters = _STREAM_ARGUMENTS
-    elif "x-max-age" in arguments:
-        raise InvalidArgument("x-max-age", "only streams support it; use x-message-ttl")
     for name, (field, convert) in converters.items():
         if name in arguments:
             fields[field] = _converted(name, convert, arguments[name])
@@ -198,10 +203,20 @@ def queue_config(
 
 
 def _as_json(arguments: Mapping[str, object]) -> str:
-    """Returns the stored form of the arguments. Raises InvalidArgument."""
-    return str(
-        _converted("arguments", partial(json_text, bytes_max=ARGUMENTS_BYTES_MAX), arguments)
-    )
+    """Returns the stored form of the arguments, without the unknown ones unless all fit. Raises
+    InvalidArgument."""
+    encode = partial(json_text, bytes_max=ARGUMENTS_BYTES_MAX)
+    with suppress(ValueError):
+        return encode(arguments)
+    known = {name: arguments[name] for name in _KNOWN_ARGUMENTS if name in arguments}
+    return str(_converted("arguments", encode, known))
+
+
+def unrecorded(arguments: Mapping[str, object], arguments_json: str) -> list[str]:
+    """Returns what to report as ignored if the stored form lacks some of the arguments."""
+    if not arguments or arguments.keys() <= json.loads(arguments_json).keys():
+        return []
+    return [f"an unknown argument in a declaration above {ARGUMENTS_BYTES_MAX} bytes"]
 
 
 def _check_stream(arguments: Mapping[str, object], *, durable: bool, auto_delete: bool) -> None:

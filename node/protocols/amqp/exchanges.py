@@ -9,7 +9,7 @@ from node.api.broker import BrokerApi
 from node.api.exchanges.calls import ARGUMENTS_READ_MAX
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config
+from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config, unrecorded
 from node.protocols.amqp.declarations import (
     REPLY_QUEUE,
     RESERVED_PREFIX,
@@ -59,6 +59,8 @@ class Exchanges:
             )
             request = pb.DeclareExchangeRequest(name=name, config=config)
             await routing.declare_exchange(request, context)
+        ignored = unrecorded(method.arguments, config.arguments_json)
+        self._api.ignored_settings.of_exchange(name, ignored, context)
 
     async def delete(self, exchange: str, *, if_unused: bool = False) -> None:
         name = named_exchange(exchange)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 from node.api.broker import BrokerApi
-from node.api.queues.named_queues import QueueHandle, QueueLocked
-from node.api.queues.streams import NotForStreams
+from node.api.context import RequestContext
+from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
+from node.api.queues.streams import NotForStreams, queue_type
+from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.arguments import InvalidArgument, queue_config
+from node.protocols.amqp.arguments import InvalidArgument, queue_config, unrecorded
 from node.protocols.amqp.declarations import (
     REPLY_QUEUE,
     RESERVED_PREFIX,
@@ -24,6 +29,8 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink, Declarer
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
+_MAX_AGE = "x-max-age"
+_STRATEGY = "x-dead-letter-strategy"
 # NServiceBus 7 to 9 declares this stream to test for at-least-once dead-lettering, which RabbitMQ
 # ties to its streams. It never uses the stream, and earlier releases have created an ordinary queue
 # in its place, with which the declaration must stay equivalent.
@@ -64,20 +71,71 @@ async def declare_queue(
     # A conflict with an exclusive queue takes precedence over invalid arguments.
     if await owns_queue(api, connection, name) and not method.exclusive:
         raise queue_locked(name, context.namespace)
+    if name == _NSERVICEBUS_PROBE:
+        method = replace(method, arguments={})
+    owner = connection.queue_owner() if method.exclusive else None
+    return await apply_declaration(api, method, name, context, owner)
+
+
+async def apply_declaration(
+    api: BrokerApi,
+    method: m.QueueDeclare,
+    name: str,
+    context: RequestContext,
+    owner: QueueOwner | None = None,
+    *,
+    replaces_arguments: bool = False,
+) -> pb.DeclareQueueResponse:
+    """Declares a queue for AMQP or the management API, and reports the ignored arguments.
+
+    Like RabbitMQ, it refuses the arguments of another type of queue only if the queue is new.
+    """
+    is_generated = name.startswith(RESERVED_PREFIX)
     default_type = "" if is_generated else api.virtual_hosts.default_queue_type(context.namespace)
-    config = queue_config(
-        {} if name == _NSERVICEBUS_PROBE else method.arguments,
+    config_of = partial(
+        queue_config,
         durable=method.durable and not method.exclusive,
         auto_delete=method.auto_delete,
         default_type=default_type,
     )
+
+    async def declare(config: pb.QueueConfig) -> pb.DeclareQueueResponse:
+        request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
+        return await api.queues.declare_queue(
+            request,
+            context,
+            owner,
+            is_server_named=is_generated,
+            replaces_arguments=replaces_arguments,
+        )
+
+    config = config_of(method.arguments)
+    ignored = _of_other_types(method, config)
+    if ignored and await api.queues.open(name, context, owner) is None:
+        raise InvalidArgument(ignored[0], "this type of queue does not support it")
+    try:
+        response = await declare(config)
+    except RequestRefused as refused:
+        fields = [violation.field for violation in refused.error.field_violations]
+        if fields != ["config.dead_letter_strategy"] or queue_type(config) != "classic":
+            raise
+        others = {key: value for key, value in method.arguments.items() if key != _STRATEGY}
+        response = await declare(config_of(others))
+        ignored.append(_STRATEGY)
+    ignored += unrecorded(method.arguments, config.arguments_json)
+    if ignored and not is_generated:
+        api.ignored_settings.of_queue(name, ignored, context)
+    return response
+
+
+def _of_other_types(method: m.QueueDeclare, config: pb.QueueConfig) -> list[str]:
+    """Returns the arguments that this type of queue cannot honour."""
+    names = []
+    if _MAX_AGE in method.arguments and not config.stream:
+        names.append(_MAX_AGE)
     if method.exclusive and config.dead_letter_strategy == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE:
-        raise InvalidArgument("x-dead-letter-strategy", "an exclusive queue does not support it")
-    request = pb.DeclareQueueRequest(name=name, namespace=context.namespace, config=config)
-    owner = connection.queue_owner() if method.exclusive else None
-    return await api.queues.declare_queue(
-        request, context, owner, is_server_named=is_generated, replaces_arguments=False
-    )
+        names.append(_STRATEGY)
+    return names
 
 
 class QueueMethods:

@@ -28,6 +28,7 @@ _RIGHTS_OF_ACTION = {
     **{ACTIONS[name]: ("configure",) for name in ("create", "delete")},
 }
 _EVERYTHING = re.compile(r"\^?\.[*+]\$?")  # `.*` or `.+`, with or without anchors
+_ANY_KEY = re.compile(r"\^|\^?(\.\*|\(\.\*\))\$?")  # A routing key can be empty, unlike a name.
 # An unescaped dot is taken as a dot, which is what people mean and allows less.
 _LITERAL = r"(?:[A-Za-z0-9_-]|\\[.-]|\.(?![*+]))+"
 # One alternative: the name `^jobs$`, or the prefix `^jobs` or `^jobs.*`.
@@ -62,6 +63,11 @@ def patterns_of(expression: str) -> list[str] | None:
         elif branch not in ("", "^$"):  # These two grant nothing.
             return None
     return patterns
+
+
+def restricts_routing_keys(write: str, read: str) -> bool:
+    """Returns whether the patterns of a topic permission may exclude any routing key."""
+    return not (_ANY_KEY.fullmatch(write) and _ANY_KEY.fullmatch(read))
 
 
 class TranslatedPermission(NamedTuple):

@@ -19,6 +19,7 @@ from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.rabbitmq_import.access import (
     TranslatedPermission,
     password_hash_of,
+    restricts_routing_keys,
     translate_permission,
 )
 from node.protocols.rabbitmq_import.definitions import (
@@ -292,6 +293,9 @@ class ImportPlan:
             for problem, advice in self.permissions[item].gaps:
                 report.lacks(item, problem, advice)
         for permission in file.items("topic_permissions"):
+            write = permission.get("write", str, "")
+            if not restricts_routing_keys(write, permission.get("read", str, "")):
+                continue
             report.lacks(
                 ImportItem("topic permission", permission.vhost, permission.get("user", str)),
                 "Rights cannot depend on the routing key, so a right on the exchange covers all.",

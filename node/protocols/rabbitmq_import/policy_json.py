@@ -40,7 +40,7 @@ STORAGE_KEYS = (
     *("queue-leader-locator", "max-in-memory-length", "max-in-memory-bytes"),
     *("quorum-initial-group-size", "quorum-target-group-size"),
     *("initial-cluster-size", "stream-max-segment-size-bytes", "stream-filter-size-bytes"),
-    "member-placement-tag",
+    *("member-placement-tag", "consumer-disconnected-timeout"),
 )
 REMATCH_ADVICE = "Review and confirm that with `quorumq policy set-matching`."
 
@@ -129,6 +129,14 @@ def unsupported_retry(definition: Mapping[str, Any]) -> str:
     if (retry := definition.get(_RETRY_TYPE)) not in ("failed", "returned"):
         return ""
     return f"{_RETRY_TYPE} {retry} is not supported: a delay applies to all retries."
+
+
+def ignored_settings(definition: Mapping[str, Any]) -> list[str]:
+    """Names what a valid definition asks for in vain."""
+    names = [key for key in STORAGE_KEYS if key in definition]
+    if unsupported_retry(definition):
+        names.append(f"the restriction of {_RETRY_TYPE} to {definition[_RETRY_TYPE]} messages")
+    return names
 
 
 def policy_item(policy: pb.Policy) -> dict[str, Any]:

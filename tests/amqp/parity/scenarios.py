@@ -54,6 +54,7 @@ SCENARIOS: dict[str, list[MethodCall]] = {
     "a stream's arguments on another queue": [
         declare(max_age="1h"),
         declare(),
+        declare(max_age="1h"),
         call(1, "Basic.Consume", queue="@q0", arguments={"x-stream-offset": "first"}),
     ],
     "reserved names": [

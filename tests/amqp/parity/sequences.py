@@ -25,6 +25,18 @@ _SOURCES, _EXCHANGES = QUEUES[:4], ("@x0", "@x1", "@x2")
 _KEYS = ("", "a", "b", "a.b", "a.b.c", "b.a", "a..c")
 _PATTERNS = (*_KEYS, "#", "#", "*", "a.*", "a.#", "#.c", "*.*", "#.b.#", "*.#")
 _HEADERS = ({}, {"k": 1}, {"k": 2}, {"k": 1, "s": "v"}, {"s": "v"}, {"k": "1"}, {"x-k": 1})
+# Portable clients also send ActiveMQ's settings, which RabbitMQ ignores.
+_ACTIVEMQ_HEADERS = (
+    {"AMQ_SCHEDULED_DELAY": 60_000},
+    {"AMQ_SCHEDULED_CRON": "0 * * * *", "AMQ_SCHEDULED_REPEAT": 2},
+    {"JMSExpiration": 1, "JMSPriority": 9},
+    {"x-opt-delivery-period": 60_000},
+)
+_ACTIVEMQ_OPTIONS = (
+    {"activemq.prefetchSize": 1},
+    {"activemq.retroactive": True},
+    {"selector": "k = 9"},
+)
 _MATCHES = ({}, *({"x-match": mode} for mode in ("all", "any", "all-with-x", "any-with-x")))
 _DEAD_LETTERS = {
     "@q0": {"x-dead-letter-exchange": "@dlx"},
@@ -185,6 +197,8 @@ class StepSource:
         for _ in range(1 if self._has_limits and is_consumed else choice((1, 1, 2, 4))):
             self._published += 1
             properties = {"headers": choice(_HEADERS), "delivery_mode": choice((1, 2))}
+            if self._chance(0.2):
+                properties["headers"] = properties["headers"] | choice(_ACTIVEMQ_HEADERS)
             if self._chance(0.5):
                 properties["priority"] = choice((0, 1, 2, 5, 9, 200))
             if self._chance(0.1):
@@ -228,6 +242,7 @@ class StepSource:
         exclusive = self._counts.get(queue, (0, 0))[1] > 0 or self._chance(0.15)
         state.no_ack = self._chance(0.2)
         fields = {"queue": queue, "consumer_tag": queue, "exclusive": exclusive}
+        fields["arguments"] = self._random.choice(({}, *_ACTIVEMQ_OPTIONS))
         qos = call(channel, "Basic.Qos", prefetch_count=self._random.choice((0, 1, 1, 2, 3)))
         return [qos, call(channel, "Basic.Consume", no_ack=state.no_ack, **fields)]
 

@@ -45,8 +45,6 @@ REFUSED = [
     {"federation-upstream-set": "all"},
     {"shards-per-node": 2},
     {"max-priority": 5},
-    {"consumer-disconnected-timeout": 9},
-    {"delayed-retry-type": "failed", "delayed-retry-min": 9},
     {"max-age": "0s"},
     {"dead-letter-strategy": "twice"},
 ]

@@ -17,7 +17,7 @@ from tests.simulation.amqp import streams
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.streams import arguments
 from tests.simulation.amqp.test_publishing import confirming
-from tests.simulation.amqp10.harness import with_amqp10
+from tests.simulation.amqp10.harness import ignored_settings, with_amqp10
 from tests.simulation.amqp10.management import Management
 from tests.simulation.backup.harness import with_backups
 from tests.simulation.groups.test_placement import upgrade
@@ -136,16 +136,41 @@ async def test_older_resources_record_their_arguments_and_keep_their_messages(cl
 
 
 @with_clients
-async def test_what_cannot_be_honoured_or_stored_is_refused(cluster, channel, client):
-    await put(cluster, "q", {})
+async def test_what_rabbitmq_accepts_is_accepted_and_reported(cluster, channel, client):
+    limited = CLASSIC | arguments(max_length=5)
+    large = {"note": "n" * 4_096}
+    of_other_types = arguments(max_age="1h", dead_letter_strategy="at-least-once")
+    for given in (large, of_other_types):
+        await channel.declare("own", limited | given, exclusive=True)
+        await api(cluster, "PUT", "queues/shop/q", {"arguments": limited | given})
+    assert await listed(cluster) == {"own": limited, "q": limited}
+    await api(cluster, "PUT", "exchanges/shop/x", {"type": "direct", "arguments": large})
+    retries = {"delayed-retry-type": "failed", "delayed-retry-min": 9}
+    definition = {"consumer-disconnected-timeout": 9, **retries}
+    await api(cluster, "PUT", "policies/shop/p", {"pattern": "^a", "definition": definition})
+    assert (await api(cluster, "GET", "policies/shop/p"))["definition"] == definition
+    unknown = "an unknown argument in a declaration above 4096 bytes"
+    assert await ignored_settings(cluster) == {
+        "default/own": [unknown, *sorted(of_other_types)],
+        "shop/q": [unknown, *sorted(of_other_types)],
+        "shop/x": [unknown],
+        "shop/p": [
+            "consumer-disconnected-timeout",
+            "the restriction of delayed-retry-type to failed messages",
+        ],
+    }
+
+
+@with_clients
+async def test_what_rabbitmq_refuses_is_refused(cluster, channel, client):
+    quorum = arguments(queue_type="quorum")
+    await put(cluster, "q", quorum)
     at_least_once = arguments(dead_letter_strategy="at-least-once")
-    for given, text in (
-        (arguments(max_age="1h"), "only streams"),
-        (at_least_once, "inequivalent arg 'x-dead-letter-strategy'"),
-        ({"note": "n" * 4_096}, "4096 bytes"),
-        ({"note": json.loads("[" * 40 + "]" * 40)}, "nested"),
+    for name, given, text in (
+        ("new", arguments(max_age="1h"), "invalid arg 'x-max-age'"),
+        ("q", quorum | at_least_once, "inequivalent arg 'x-dead-letter-strategy'"),
     ):
-        assert text in (await put(cluster, "q", given, status="400"))["reason"]
+        assert text in (await put(cluster, name, given, status="400"))["reason"]
     with closes("channel", 406, "x-dead-letter-strategy"):
         await channel.declare("own", at_least_once, exclusive=True)
     with closes("channel", 406, "x-stream-offset"):

@@ -1,5 +1,8 @@
 """Connects AMQP 1.0 clients to simulated nodes, beside those of AMQP 0-9-1."""
 
+import asyncio
+from collections import defaultdict
+
 from node.protocols.amqp10 import performatives as p
 from tests.simulation.amqp.harness import AmqpCluster
 from tests.simulation.amqp10.client import Amqp10Client, message
@@ -42,3 +45,14 @@ async def fill(session, *bodies, address=QUEUE):
 
 def bodies_of(deliveries):
     return [one.body for one in deliveries]
+
+
+async def ignored_settings(cluster):
+    """Returns the settings that the event log calls ignored, by namespace and resource."""
+    await asyncio.sleep(2)  # Events are written in the background.
+    found = defaultdict(list)
+    for event in cluster.nodes[1].broker.catalog.events.values():
+        if event.operation == "IgnoredSetting":
+            name = f"{event.resource.namespace}/{event.resource.name}"
+            found[name].append(event.detail.removesuffix(" has no effect"))
+    return {name: sorted(settings) for name, settings in found.items()}

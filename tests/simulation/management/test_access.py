@@ -70,7 +70,7 @@ async def test_what_cannot_be_expressed_is_refused_and_changes_nothing(cluster, 
         ("permissions/shop/*", ALL, "vhost_or_user_not_found"),
         ("permissions/shop/boss", ORDERS, "wider rights"),
         ("users/ada", {"tags": "administrator"}, "wider rights"),
-        ("topic-permissions/shop/ada", {"exchange": "x", **ALL}, "routing key"),
+        ("topic-permissions/shop/ada", {"exchange": "x", **ALL, "read": ".+"}, "routing key"),
         ("user-limits/ada/max-channels", {"value": 1}, "quorumq quota"),
         ("users/ada", {"password": PASSWORD}, "tags: is required"),
         ("users/ada", {"tags": "impersonator"}, "not supported"),
@@ -143,3 +143,50 @@ async def test_only_another_password_ends_connections(cluster, api):
     await api.put("users/ada", tags="")
     with closes("connection", 320):
         await channel.declare("orders", durable=True)
+
+
+async def put_hash(api, password, salt):
+    hashed = SaltedHash.of(password, "sha256", salt)
+    await api.put("users/ada", tags="", password_hash=b64encode(salt + hashed.digest).decode())
+
+
+@longer
+@pytest.mark.parametrize(
+    "revocation",
+    [
+        ("DELETE", "users/ada"),
+        ("DELETE", "connections/username/ada"),
+        ("PUT", "users/ada", {"tags": "", "password_hash": ""}),
+        ("PUT", "users/ada", {"tags": "", "password": "short"}),
+        ("PUT", "users/ada", {"tags": "", "password": PASSWORD}),
+    ],
+)
+@with_shop
+async def test_a_new_hash_affects_only_new_logins(cluster, api, *, revocation):
+    await api.add_ada(**ALL)
+    channels = [await cluster.channel(**ADA)]
+    for password, salt in ((PASSWORD, b"1234"), ("another", b"5678")):
+        await put_hash(api, password, salt)
+        channels.append(await cluster.channel(**ADA | {"password": password}))
+    await asyncio.sleep(2)
+    for channel in channels:
+        await channel.declare("orders", durable=True)
+    assert await api.of("ada").status("GET", "whoami") == 401
+    await api.require(*revocation)
+    await asyncio.sleep(2)
+    for channel in channels:
+        with closes("connection", 320):
+            await channel.declare("orders", durable=True)
+
+
+@with_shop
+async def test_a_topic_permission_for_all_keys_is_accepted(cluster, api):
+    await api.add_ada()
+    for pattern, is_accepted in ((".*", True), ("^.*$", True), ("", False), ("^eu", False)):
+        given = PLACE | {"exchange": "amq.topic", "write": ".*", "read": pattern}
+        for request in (
+            ("PUT", "topic-permissions/shop/ada", given),
+            ("POST", "definitions", {"topic_permissions": [given]}),
+        ):
+            assert (await api.status(*request) < 300) == is_accepted, request
+    assert rights_of(cluster) == set()

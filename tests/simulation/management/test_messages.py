@@ -89,3 +89,14 @@ async def test_a_monitoring_user_reads_channels_and_telegrafs_paths(cluster, api
     (node,) = await monitor.get("nodes")
     assert "memory" in await monitor.get(f"nodes/{node['name']}/memory")
     assert await monitor.status("GET", "nodes/other/memory") == 404
+
+
+@with_shop
+async def test_a_binding_is_found_however_its_key_is_escaped(cluster, api):
+    await api.put("queues/shop/q")
+    bindings = "bindings/shop/e/amq.topic/q/q"
+    await api.require("POST", bindings, {"routing_key": "a b/~.#", "arguments": {"n": 1}})
+    for key in ("a%20b%2F%257E.%23", "a%2Bb%252F%257E.%2523", "a%2520b%252f%257e.%23"):
+        await api.require("POST", bindings, {"routing_key": "a b/~.#"})
+        assert [await api.status("DELETE", f"{bindings}/{key}") for _ in range(2)] == [204, 404]
+    assert await api.get(f"{bindings}?columns=arguments") == [{"arguments": {"n": 1}}]

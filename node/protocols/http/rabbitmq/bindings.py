@@ -11,7 +11,7 @@ import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, unquote_plus
 
 from node.base.rpc.errors import bad_request
 from node.protocols.amqp.json_tables import json_value
@@ -131,8 +131,11 @@ async def _between(call: ManagementCall) -> list[pb.Binding]:
 
 
 async def _binding_in_path(call: ManagementCall) -> pb.Binding:
+    """Decodes the properties key as RabbitMQ does, since clients escape it in different ways."""
+    escaped, _, digest = call.path["key"].partition("~")
+    key = unquote_plus(escaped)
     for binding in await _between(call):
-        if _properties_key(binding) == call.path["key"]:
+        if binding.routing_key == key and _arguments_digest(binding) == digest:
             return binding
     raise missing("there is no such binding")
 
@@ -142,8 +145,12 @@ def _properties_key(binding: pb.Binding) -> str:
     key = quote_plus(binding.routing_key).replace("~", "%7E")
     if not binding.arguments:
         return key or "~"
+    return f"{key}~{_arguments_digest(binding)}"
+
+
+def _arguments_digest(binding: pb.Binding) -> str:
     arguments = sorted(argument.SerializeToString() for argument in binding.arguments)
-    return f"{key}~{hashlib.sha256(b''.join(arguments)).hexdigest()[:16]}"
+    return hashlib.sha256(b"".join(arguments)).hexdigest()[:16] if arguments else ""
 
 
 def _argument(header: Header) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from node.api.broker import BrokerApi
@@ -46,6 +46,11 @@ class ManagementCall:
     @property
     def context(self) -> RequestContext:
         return self.exchange.context
+
+    @property
+    def vhost_context(self) -> RequestContext:
+        """Returns a context in which names refer to the path's virtual host."""
+        return replace(self.context, namespace=self.namespace)
 
     @property
     def query(self) -> Mapping[str, str]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from node.base.rpc.errors import ignoring
 from node.base.rpc.fan_out import for_each
+from node.base.work.runners import PacedItems
 from node.protocols.amqp.handshake import node_name
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http import json_input
@@ -20,6 +21,7 @@ _ARROW = " -> "
 _STATES = {"unread": "flow"}
 _REASON_BYTES_MAX = 200
 _DESCRIBED_AT_ONCE = 8
+_CLOSED_PER_TURN = 8
 
 
 async def all_connections(call: ManagementCall) -> list[pb.ConnectionInfo]:
@@ -49,13 +51,22 @@ async def get_connection(call: ManagementCall) -> JsonReply:
 
 
 async def close_connection(call: ManagementCall) -> JsonReply:
-    given = json_input.as_utf8(call.exchange.request.headers.get("X-Reason", ""), "X-Reason")
-    request = pb.CloseConnectionRequest(
-        connection_id=(await _described(call)).connection.connection_id,
-        reason=given[:_REASON_BYTES_MAX].decode(errors="ignore"),
-    )
-    await call.api.admin.close_connection(request, call.context)
+    await _close(call, (await _described(call)).connection)
     return no_content()
+
+
+async def close_of_user(call: ManagementCall) -> JsonReply:
+    async for info in PacedItems(await all_connections(call), _CLOSED_PER_TURN):
+        with ignoring("SESSION_NOT_FOUND"):  # It has closed meanwhile.
+            await _close(call, info)
+    return no_content()
+
+
+async def _close(call: ManagementCall, info: pb.ConnectionInfo) -> None:
+    given = json_input.as_utf8(call.exchange.request.headers.get("X-Reason", ""), "X-Reason")
+    reason = given[:_REASON_BYTES_MAX].decode(errors="ignore")
+    request = pb.CloseConnectionRequest(connection_id=info.connection_id, reason=reason)
+    await call.api.admin.close_connection(request, call.context)
 
 
 async def list_channels(call: ManagementCall) -> JsonReply:

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from node.api.policy_rules import ExchangePolicies
 from node.base.rpc.errors import RequestRefused
-from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config, exchange_declaration
+from node.protocols.amqp.arguments import (
+    DECLARABLE_TYPES,
+    exchange_config,
+    exchange_declaration,
+    unrecorded,
+)
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found, precondition_failed, resource
 from node.protocols.amqp.vhosts import vhost_of
@@ -50,16 +55,19 @@ async def declare_exchange(call: ManagementCall) -> JsonReply:
         raise precondition_failed(f"unknown exchange type '{kind}'")
     if name.startswith(RESERVED_PREFIX) and name not in PREDECLARED:
         raise access_refused(reserved_text("exchange", name))
+    arguments = call.arguments()
     with rabbitmq_texts("exchange", name, call.namespace):
         config = exchange_config(
             kind,
-            call.arguments(),
+            arguments,
             durable=call.flag("durable"),
             auto_delete=call.flag("auto_delete"),
             internal=call.flag("internal"),
         )
         request = pb.DeclareExchangeRequest(name=name, namespace=call.namespace, config=config)
         response = await call.api.routing.declare_exchange(request, call.context)
+    ignored = unrecorded(arguments, config.arguments_json)
+    call.api.ignored_settings.of_exchange(name, ignored, call.vhost_context)
     return no_content(is_created=not response.already_existed)
 
 

@@ -22,6 +22,7 @@ from node.protocols.rabbitmq_import.access import (
     RIGHTS,
     TranslatedPermission,
     expressions_of,
+    restricts_routing_keys,
     translate_permission,
 )
 from quorumq.v1.security_pb2 import AclEntry
@@ -49,11 +50,7 @@ async def get_permission(call: ManagementCall) -> JsonReply:
 
 
 async def put_permission(call: ManagementCall) -> JsonReply:
-    accounts = await users.find_accounts(call)
-    namespace = vhosts.own_namespace(call.path["vhost"])
-    if not (accounts and await vhosts.find_hosts(call)):
-        raise RequestRefused("BAD_REQUEST", "vhost_or_user_not_found")
-    (account,) = accounts
+    account, namespace = await _grantee(call)
     given = {right: _expression(call, right) for right in RIGHTS}
     permission = await call.convert(
         sum(expression.count("|") for expression in given.values()),
@@ -84,6 +81,28 @@ async def delete_permission(call: ManagementCall) -> JsonReply:
     await call.api.security.set_user_note(account.name, namespace, (), call.context)
     await users.replace_rights(call, current, ())
     return no_content()
+
+
+async def put_topic_permission(call: ManagementCall) -> JsonReply:
+    """Accepts one that allows every key. That equals having none, so nothing is stored."""
+    await _grantee(call)
+    if restricts_routing_keys(_expression(call, "write"), _expression(call, "read")):
+        text = "rights cannot depend on the routing key; use separate exchanges"
+        raise RequestRefused("BAD_REQUEST", text)
+    return no_content(is_created=True)
+
+
+async def no_topic_permission(_call: ManagementCall) -> JsonReply:
+    raise missing("topic permissions are not stored")
+
+
+async def _grantee(call: ManagementCall) -> tuple[Account, str]:
+    """Returns the user and the namespace of a permission that is being set."""
+    accounts = await users.find_accounts(call)
+    namespace = vhosts.own_namespace(call.path["vhost"])
+    if not (accounts and await vhosts.find_hosts(call)):
+        raise RequestRefused("BAD_REQUEST", "vhost_or_user_not_found")
+    return accounts[0], namespace
 
 
 def _expression(call: ManagementCall, right: str) -> str:

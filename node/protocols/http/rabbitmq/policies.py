@@ -75,6 +75,8 @@ async def _put(is_operator: bool, call: ManagementCall) -> JsonReply:
         text = "policy %r of namespace %s keeps its rule for queue types: %s. %s"
         logger.warning(text, policy.name, policy.namespace, error, policy_json.REMATCH_ADVICE)
         return no_content()
+    ignored = policy_json.ignored_settings(policy_json.definition_of(policy))
+    call.api.ignored_settings.of_policy(policy.namespace, policy.name, ignored, call.context)
     return no_content(is_created=not response.existed)
 
 
@@ -89,8 +91,6 @@ def _given_policy(call: ManagementCall, *, is_operator: bool) -> pb.Policy:
             raise ValueError("no policy provided")
         if unknown := sorted(keys - {*policy_json.EFFECTIVE_KEYS, *policy_json.STORAGE_KEYS}):
             raise ValueError(f"{str(unknown)[:200]} are not recognised policy settings")
-        if problem := policy_json.unsupported_retry(given.table("definition")):
-            raise ValueError(problem)
         return policy_json.policy_of(
             given, call.namespace, call.path["name"], is_operator=is_operator
         )

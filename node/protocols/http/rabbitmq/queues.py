@@ -16,6 +16,8 @@ from node.protocols.amqp import arguments
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
 from node.protocols.amqp.errors import access_refused, not_found
 from node.protocols.amqp.handshake import node_name
+from node.protocols.amqp.methods import QueueDeclare
+from node.protocols.amqp.queues import apply_declaration
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.json_input import JsonObject
@@ -65,15 +67,15 @@ async def declare_queue(call: ManagementCall) -> JsonReply:
     name = call.path["name"]
     if name.startswith(RESERVED_PREFIX):
         raise access_refused(reserved_text("queue", name))
+    method = QueueDeclare(
+        arguments=call.arguments(),
+        durable=call.flag("durable"),
+        auto_delete=call.flag("auto_delete"),
+    )
     with rabbitmq_texts("queue", name, call.namespace):
-        config = arguments.queue_config(
-            call.arguments(),
-            durable=call.flag("durable"),
-            auto_delete=call.flag("auto_delete"),
-            default_type=call.api.virtual_hosts.default_queue_type(call.namespace),
+        response = await apply_declaration(
+            call.api, method, name, call.vhost_context, replaces_arguments=True
         )
-        request = pb.DeclareQueueRequest(name=name, namespace=call.namespace, config=config)
-        response = await call.api.queues.declare_queue(request, call.context)
     return no_content(is_created=not response.already_existed)
 
 

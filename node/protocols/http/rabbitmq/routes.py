@@ -66,6 +66,11 @@ _ROUTES: dict[str, dict[str, Handler]] = {
         "PUT": permissions.put_permission,
         "DELETE": permissions.delete_permission,
     },
+    "topic-permissions/:vhost/:user": {
+        "GET": permissions.no_topic_permission,
+        "PUT": permissions.put_topic_permission,
+        "DELETE": permissions.no_topic_permission,
+    },
     "nodes": {"GET": overview.list_nodes},
     "nodes/:name": {"GET": overview.get_node},
     "nodes/:name/memory": {"GET": overview.get_node_memory},
@@ -101,7 +106,10 @@ _ROUTES: dict[str, dict[str, Handler]] = {
         "GET": connections.get_connection,
         "DELETE": connections.close_connection,
     },
-    "connections/username/:user": {"GET": connections.list_connections},
+    "connections/username/:user": {
+        "GET": connections.list_connections,
+        "DELETE": connections.close_of_user,
+    },
     "connections/:name/channels": {"GET": connections.list_channels},
     "vhosts/:vhost/connections": {"GET": connections.list_connections},
     "channels": {"GET": connections.list_all_channels},

@@ -14,14 +14,12 @@ _EMPTY_LISTS = (
     *("user-limits", "user-limits/:user"),
 )
 _REFUSALS = {
-    "topic-permissions/:vhost/:user": (
-        "rights cannot depend on the routing key; use separate exchanges"
-    ),
     "user-limits/:user/:name": f"limits of users are not supported; {LIMITS_ADVICE}",
     "parameters/:component/:vhost/:name": (
         "shovels, federation and other parameters are not supported"
     ),
 }
+_PATHS_OF_COMPONENTS = {"vhost-limits": "vhost-limits", "operator_policy": "operator-policies"}
 
 
 def routes() -> dict[str, dict[str, Handler]]:
@@ -35,6 +33,10 @@ async def _list_nothing(call: ManagementCall) -> JsonReply:
 
 def _refusing(reason: str) -> dict[str, Handler]:
     async def refuse(call: ManagementCall) -> JsonReply:
+        # Tools take 404 for a successful deletion, so what exists elsewhere must not get it.
+        path = _PATHS_OF_COMPONENTS.get(call.path.get("component", ""))
+        if path and call.exchange.request.method != "GET":
+            raise RequestRefused("BAD_REQUEST", f"change this parameter through /api/{path}")
         if call.exchange.request.method == "PUT":
             raise RequestRefused("BAD_REQUEST", reason)
         raise missing(reason)
