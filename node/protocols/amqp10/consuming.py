@@ -176,6 +176,11 @@ class QueueSource(SourceTerminus):
         within = transaction_of(self._link.peer, retirement.transaction)
         within.retire(retirement, self.consumption)
 
+    def report_ignored(self, settings: list[str]) -> None:
+        peer = self._link.peer
+        if not self._queue.is_exclusive:  # Each connection would add events for a new queue.
+            peer.parts.api.ignored_settings.of_queue(self._queue.name, settings, peer.context)
+
     def _note_loss(self) -> None:
         self._has_lost_outcomes = True
 

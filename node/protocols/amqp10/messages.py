@@ -33,7 +33,7 @@ from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_
 from node.protocols.amqp.tables import MalformedTable
 from node.protocols.amqp10.codec import WORK, Array, Char, Int, Symbol, Timestamp, UInt, ULong
 from node.protocols.amqp10.conversion import basic, jms, stored
-from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
+from node.protocols.amqp10.errors import DecodeError
 from node.protocols.amqp10.performatives import UINT_MAX
 from node.protocols.amqp10.sections import (
     Header,
@@ -119,9 +119,6 @@ def _record_of(message: Message) -> pb.Record:
     if jms.DELIVERY_TIME in message.annotations or jms.DELIVERY_DELAY in message.annotations:
         _set_delay(record, message)
     for name, value in message.annotations.items():
-        if name in jms.RECURRENCE:
-            text = f"{name} needs an address such as queue://NAME"
-            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if isinstance(name, str) and name.startswith("x-"):
             fields[name] = value
     fields.update(message.application_properties)

@@ -119,9 +119,6 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
 
     async def _resolve(self) -> SourceTerminus:
         self._own_timeout_ms = consumer_timeout_ms(self.attach)
-        if self.attach.source is not None and "shared" in self.attach.source.capabilities:
-            text = "shared subscriptions are not supported: use a virtual topic"
-            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         return await super()._resolve()
 
     async def _ask(self, resolver: Resolver) -> SourceTerminus | None:
@@ -264,8 +261,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
             if not is_settled:
                 self._confirm_later(taken, outcome)
         if isinstance(outcome, p.Modified) and self._asks_for_delay(outcome):
-            text = f"an outcome cannot set {DELIVERY_TIME}: give the queue a retry delay"
-            self.fail(Amqp10Error(Condition.NOT_IMPLEMENTED, text))
+            self.terminus.report_ignored([f"{DELIVERY_TIME} in an outcome"])
         if was_full:
             self.resume()
 

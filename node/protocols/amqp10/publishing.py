@@ -22,6 +22,7 @@ from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp.publishing import is_overflow
 from node.protocols.amqp10 import performatives as p
+from node.protocols.amqp10.conversion.jms import RECURRENCE, ignored_annotations
 from node.protocols.amqp10.errors import (
     Amqp10Error,
     Condition,
@@ -69,6 +70,8 @@ class ExchangeTarget(TargetTerminus):
         # body, its routing, and its serialized record without the value.
         self._last_parsed: tuple[bytes, _Routing, bytes] | None = None
         self._last_priority: tuple[str, int] | None = None  # the last queue, and its default
+        # The last message with ignored annotations, until its route proves the right to publish.
+        self._unreported: tuple[_Routing, tuple[str, ...]] | None = None
 
     async def start(self) -> None:
         peer = self._link.peer
@@ -96,7 +99,7 @@ class ExchangeTarget(TargetTerminus):
         is_quick = len(data) < LARGE_BYTES and (publisher.batch or publisher.has_room)
         route = publisher.route(*routing) if is_quick else None
         if route:
-            self._add(delivery, route, data)
+            self._add(delivery, routing, route, data)
             return None
         return self._add_after_waiting(delivery, routing, data)
 
@@ -121,6 +124,8 @@ class ExchangeTarget(TargetTerminus):
             add_extra_keys(record, ExtraKeys(keys[1:]))
         headers = message.annotations | message.application_properties
         routing = _Routing(exchange, keys, lambda: routing_headers(headers), lambda: record)
+        if ignored := ignored_annotations(message, unsupported=RECURRENCE):
+            self._unreported = routing, ignored
         fields = record.SerializeToString()
         if 0 < len(prefix) <= _REMEMBERED_BYTES_MAX:
             self._last_parsed = prefix, routing, fields
@@ -152,9 +157,11 @@ class ExchangeTarget(TargetTerminus):
         except RequestRefused as refused:
             self._reject([delivery], refused)
         else:
-            self._add(delivery, route, data)
+            self._add(delivery, routing, route, data)
 
-    def _add(self, delivery: int, route: Route, data: bytes) -> None:
+    def _add(self, delivery: int, routing: _Routing, route: Route, data: bytes) -> None:
+        if self._unreported is not None:
+            self._report_ignored(routing, route)
         self._activity.published += 1
         if not route.is_routed:
             self._release(delivery, p.RELEASED)
@@ -167,6 +174,7 @@ class ExchangeTarget(TargetTerminus):
         """Routes a message, and buffers it in the transaction."""
 
         def add(route: Route) -> None:
+            self._report_ignored(routing, route)
             try:
                 within.publish(RoutedMessage(route, data))
             except DestinationError as error:
@@ -187,6 +195,18 @@ class ExchangeTarget(TargetTerminus):
             return resolve_and_add()
         add(known_route)
         return None
+
+    def _report_ignored(self, routing: _Routing, route: Route) -> None:
+        unreported_routing, names = self._unreported or (None, ())
+        if unreported_routing is not routing or not route.is_routed:
+            return
+        self._unreported = None
+        peer = self._link.peer
+        events = peer.parts.api.ignored_settings
+        if routing.exchange:
+            events.of_exchange(routing.exchange, names, peer.context)
+        else:
+            events.of_queue(routing.keys[0], names, peer.context)
 
     def _release(self, delivery: int, state: p.DeliveryState) -> None:
         self._link.settle([delivery], state)

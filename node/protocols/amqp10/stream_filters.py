@@ -21,7 +21,6 @@ from node.base.filters.selector.amqp_sql import are_equal, binary_text, compile_
 from node.protocols.amqp10.codec import WORK, Described, Symbol, Timestamp
 from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
 from node.protocols.amqp10.messages import outgoing
-from node.protocols.amqp10.performatives import Source
 from node.protocols.amqp10.sections import Message, parse_message
 from quorumq.v1.records_pb2 import Record
 
@@ -99,10 +98,10 @@ class StreamFilters:
             raise ValueError("it has the wrong type")
 
 
-def has_stream_filter(source: Source | None) -> bool:
-    """Returns whether a link has a filter that only the consumers of streams use."""
-    filters = source.filter.items() if source else ()
-    return any(_kind_of(_with_descriptor(name, given).descriptor) for name, given in filters)
+def stream_filter_kinds(filters: Mapping[str, Any]) -> list[str]:
+    """Returns the descriptors of those filters that only the consumers of streams use."""
+    kinds = {_kind_of(_with_descriptor(name, given).descriptor) for name, given in filters.items()}
+    return sorted(filter(None, kinds))
 
 
 def _kind_of(descriptor: object) -> str | None:

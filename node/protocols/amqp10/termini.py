@@ -216,6 +216,9 @@ class SourceTerminus(Terminus, ABC):
         """Takes a transactional outcome. If this raises, the link rolls the retirement back."""
         raise Amqp10Error(Condition.NOT_IMPLEMENTED, "this source does not support transactions")
 
+    def report_ignored(self, settings: list[str]) -> None:
+        """Records in the event log that these settings have no effect on the source's queue."""
+
     def stop(self) -> None:
         """Stops sending. Earlier deliveries can still be settled."""
 

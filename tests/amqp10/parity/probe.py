@@ -100,10 +100,14 @@ class Probe:
         return outcome.NAME
 
     async def receive(
-        self, source, outcomes=(p.ACCEPTED,), fields=("bare", "x-exchange", "x-routing-key")
+        self,
+        source,
+        outcomes=(p.ACCEPTED,),
+        fields=("bare", "x-exchange", "x-routing-key"),
+        properties=None,
     ):
         """Settles one message with each outcome, or leaves it unsettled for None."""
-        receiver = await self.session.receiver(source)
+        receiver = await self.session.receiver(source, properties=properties or {})
         deliveries = await receiver.drain(len(outcomes))
         for delivery, outcome in zip(deliveries, outcomes, strict=False):
             if outcome is not None:

@@ -5,6 +5,7 @@ from urllib.parse import quote, unquote
 
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import Described, Int, Symbol
+from node.protocols.amqp10.filters import NO_LOCAL
 from tests.simulation.amqp10.management import DIRECT_REPLIES
 
 QUEUES = ("q", "r%2F%20%C3%A9", "dead")
@@ -15,6 +16,24 @@ NOTE = {"x-opt-why": "late"}
 DISCARDED = p.Modified(delivery_failed=True, undeliverable_here=True, message_annotations=NOTE)
 NO_MATCH = Described(Symbol("amqp:sql-filter"), "n = 1")
 Q = "/queues/q"
+# RabbitMQ accepts and ignores these on a queue. Most are ActiveMQ's.
+IGNORED_ANNOTATIONS = (
+    {"x-opt-delivery-period": 60_000, "x-opt-delivery-repeat": Int(2)},
+    {"x-opt-delivery-cron": "0 * * * *"},
+    {"x-opt-delivery-delay": "soon"},
+)
+IGNORED_OF_SOURCES = (
+    {"capabilities": ("shared", "global")},
+    {"filter": {"no-local": Described(NO_LOCAL[0], [])}},
+    {"filter": {"sql-filter": NO_MATCH}},
+    {"durable": 2, "expiry_policy": "never"},
+)
+IGNORED_OF_LINKS = (
+    {"priority": "high"},
+    {"rabbitmq:priority": "high"},
+    {"rabbitmq:consumer-timeout": -1},
+)
+POSTPONED = p.Modified(message_annotations={"x-opt-delivery-time": 2**42})
 
 
 def declare(queue, arguments=None, **flags):
@@ -30,7 +49,7 @@ def random_steps(seed, count):
     draw = random.Random(seed)
     limits = ({}, {"x-max-length": Int(3)})
     settings = {QUEUES[0]: TO_DEAD, QUEUES[1]: draw.choice(limits), "dead": {}}
-    outcomes = (p.ACCEPTED, p.RELEASED, p.Rejected(), p.DELIVERY_FAILED, None)
+    outcomes = (p.ACCEPTED, p.RELEASED, p.Rejected(), p.DELIVERY_FAILED, POSTPONED, None)
     yield from (declare(queue, settings[queue]) for queue in QUEUES)
     yield from (("call", "PUT", f"/exchanges/{one}", {"type": one}) for one in EXCHANGES)
     for number in range(count):
@@ -41,11 +60,13 @@ def random_steps(seed, count):
         address = draw.choice((f"/queues/{queue}", f"/exchanges/{exchange}/{quote(key)}"))
         body = draw.choice((b"%d" % number, str(number), [number, Symbol("s")]))
         parts = {"application": headers, "message_id": str(number)}
+        parts["annotations"] = draw.choice(({}, {}, *IGNORED_ANNOTATIONS))
+        source = p.Source(address=f"/queues/{queue}", **draw.choice(({}, *IGNORED_OF_SOURCES)))
         query = f"src={exchange}&dstq={queue}&key={quote(key)}"
         weighted = (
             (8, ("send", address, body, parts)),
             (5, ("send", None, body, {**parts, "to": address})),
-            (7, ("receive", f"/queues/{queue}", draw.choices(outcomes, k=draw.randint(1, 4)))),
+            (7, ("receive", source, draw.choices(outcomes, k=draw.randint(1, 4)))),
             (6, bind(exchange, queue, key, headers)),
             (1, bind(exchange, draw.choice(EXCHANGES), key, kind="exchange")),
             (2, ("call", "GET", f"/bindings?{query}")),
@@ -163,7 +184,9 @@ SCENARIOS = {
     "fields without an effect on a queue": [
         declare("q"),
         ("send", Q, b"", {"absolute_expiry_time": 1}),
-        ("receive", p.Source(address=Q, filter={"sql-filter": NO_MATCH})),
+        *(("send", Q, b"", {"annotations": one}) for one in IGNORED_ANNOTATIONS),
+        *(("receive", p.Source(address=Q, **one), [POSTPONED]) for one in IGNORED_OF_SOURCES),
+        *(("receive", Q, [p.ACCEPTED], ["bare"], one) for one in IGNORED_OF_LINKS),
     ],
     "phrases that clients look for": [
         ("phrases", *bind("amq.topic", "q")[1:]),

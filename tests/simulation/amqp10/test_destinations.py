@@ -107,7 +107,7 @@ async def test_a_delayed_message_arrives_when_due_and_as_sent(cluster, session, 
         due_ms = cluster.nodes[1].clock.wall_ms() + 6_000
         for delay in ({"x-opt-delivery-time": due_ms}, {"x-opt-delivery-delay": 4_000}):
             await sender.send(*delay, annotations=delay, message_id="same")
-        refused = await sender.send(annotations={"x-opt-delivery-delay": "soon"})
+        refused = await sender.send(annotations={"x-opt-delivery-delay": 2**53})
         assert refused.error.condition == Condition.INVALID_FIELD
         assert await receiver.drain(9) == []
         receiver.flow(2)

@@ -1,4 +1,4 @@
-"""Checks that each field which affects deliveries is honoured or refused, at any address."""
+"""Checks that each field which affects deliveries is honoured or reported, at any address."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Condition
 from node.protocols.amqp10.sections import Header
 from tests.simulation.amqp10.client import ends, message
-from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, with_queue
+from tests.simulation.amqp10.harness import QUEUE, bodies_of, fill, ignored_settings, with_queue
 from tests.simulation.amqp10.management import Management
 from tests.simulation.amqp10.test_destinations import NO_LOCAL, selector
 
@@ -81,7 +81,7 @@ async def test_annotations_schedule_a_message_and_are_not_passed_on(cluster, ses
     receiver = await session.receiver("jobs", 9)
     sender = await session.sender("jobs")
     now_ms = cluster.nodes[1].clock.wall_ms()
-    twice_more = {"x-opt-delivery-period": 2_000, "x-opt-delivery-repeat": 2}
+    twice_more = {"x-opt-delivery-period": 2_000.0, "x-opt-delivery-repeat": 2}
     times = {"creation_time": now_ms, "absolute_expiry_time": now_ms + 1_500}
     assert await sender.send("periodic", annotations=twice_more, **times) == p.ACCEPTED
     for one in await receiver.take(3):
@@ -110,22 +110,40 @@ async def test_link_properties_and_stream_filters_apply_at_a_destination(_, sess
 
 
 @with_queue
-async def test_what_cannot_be_honoured_is_refused(cluster, session, channel):
+async def test_annotations_without_effect_are_reported_once(cluster, session, channel):
+    await (await Management.on(session)).bind("amq.fanout", "q")
     sender = await session.sender(None)
-    for to, annotations, condition in (
-        (QUEUE, {"x-opt-delivery-cron": "* * * * *"}, Condition.NOT_IMPLEMENTED),
-        ("q", {"x-opt-delivery-period": "often"}, Condition.INVALID_FIELD),
-        ("q", {"x-cc": ["other"]}, Condition.NOT_IMPLEMENTED),
+    hourly = {"x-opt-delivery-cron": "0 * * * *"}
+    assert await sender.send(to="/queues/missing", annotations=hourly) == p.RELEASED
+    for to, annotations in 2 * (
+        (QUEUE, hourly),
+        ("/exchanges/amq.fanout", {"x-opt-delivery-delay": "soon"}),
+        ("q", {"x-opt-delivery-period": "often", "x-cc": ["other"]}),
     ):
-        assert (await sender.send(to=to, annotations=annotations)).error.condition == condition
-    with ends("link", Condition.NOT_IMPLEMENTED):
-        await session.receiver(p.Source(address="/exchange/amq.topic/a", capabilities=("shared",)))
-    with ends("link", Condition.NOT_IMPLEMENTED):
-        await session.receiver(p.Source(address="q", filter=NO_LOCAL))
-    await fill(session, "a")
-    receiver = await session.receiver(QUEUE, 1)
-    later = {"x-opt-delivery-time": cluster.nodes[1].clock.wall_ms() + 9_000}
-    receiver.settle(*await receiver.take(), p.Modified(message_annotations=later))
-    with ends("link", Condition.NOT_IMPLEMENTED, "retry delay"):
-        await receiver.failure()
-    assert await channel.count("q") == 1
+        assert await sender.send(to=to, annotations=annotations) == p.ACCEPTED
+    assert await channel.count("q") == 6
+    assert await ignored_settings(cluster) == {
+        "default/q": ["x-cc", "x-opt-delivery-cron", "x-opt-delivery-period"],
+        "default/amq.fanout": ["x-opt-delivery-delay"],
+    }
+
+
+@with_queue
+async def test_a_consumers_settings_without_effect_are_reported(cluster, session, _channel):
+    offset = {"rabbitmq:stream-offset-spec": "first"}
+    properties = {"priority": "high", "rabbitmq:consumer-timeout": -1}
+    later = {"x-opt-delivery-time": cluster.nodes[1].clock.wall_ms() + 900_000}
+    for address in (QUEUE, "new", "topic://t"):
+        source = p.Source(address=address, filter=NO_LOCAL | offset)
+        receiver = await session.receiver(source, 2, properties=properties)
+        await fill(await cluster.session(), "a", address=address)
+        receiver.settle(*await receiver.take(), p.Modified(message_annotations=later))
+        assert bodies_of(await receiver.take()) == ["a"]
+    await session.receiver(p.Source(address="/exchange/amq.topic/a", capabilities=("shared",)))
+    of_queues = ["no-local", *properties, *offset, "x-opt-delivery-time in an outcome"]
+    assert await ignored_settings(cluster) == {
+        "default/q": of_queues,
+        "default/new": of_queues,
+        "default/t": [*properties, *offset],
+        "default/amq.topic": ["the capability shared"],
+    }

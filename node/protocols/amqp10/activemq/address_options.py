@@ -3,38 +3,47 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from operator import attrgetter
 from urllib.parse import parse_qsl
 
 from node.protocols.activemq.destinations.consumer_options import OPTION_NAMES, with_options
+from node.protocols.activemq.destinations.destination import Kind
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 
 _PREFIX = "consumer."
-_QUERY_LENGTH_MAX = 1_000
-# These options come from the fields and filters of the link's source. An address must not change
-# them, because the client relies on the values that it has sent there.
-_of_source = attrgetter("selector", "is_no_local", "is_browser", "durable_name")
+_OPTIONS_MAX = 100
+# ActiveMQ accepts these too. The link's filters override the first two, and the others are
+# internal properties of its consumers.
+_IGNORED = (
+    *("selector", "noLocal", "clientId", "currentPrefetchSize", "networkSubscription"),
+    *("lastDeliveredSequenceId", "commandId", "responseRequired"),
+)
 
 
 def with_address_options(base: SubscribeOptions, address: str) -> SubscribeOptions:
     """Raises Amqp10Error. As in ActiveMQ, the link's credit replaces `prefetchSize`."""
-    query = address.partition("?")[2]
+    inapplicable = [*_IGNORED]
+    if any(member.is_topic for member in base.destination.parts()) or base.is_browser:
+        inapplicable.append("browser")
+    if base.destination.kind is not Kind.TOPIC or base.durable_name:
+        inapplicable.append("subscriptionName")
     try:
-        options = with_options(base, _parsed(query), _PREFIX)
+        given = _consumer_options(address.partition("?")[2])
+        applied = {_PREFIX + name: text for name, text in given.items() if name not in inapplicable}
+        options = with_options(base, applied, _PREFIX)
     except ValueError as error:
         raise Amqp10Error(Condition.INVALID_FIELD, str(error)) from None
-    if _of_source(options) != _of_source(base):
-        text = "selector, noLocal, browser and subscriptionName cannot be options of an address"
-        raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
-    return replace(options, prefetch=None)
+    ignored = [_PREFIX + name for name in given if name in inapplicable]
+    return replace(options, prefetch=None, ignored=(*options.ignored, *ignored))
 
 
-def _parsed(query: str) -> dict[str, str]:
-    if len(query) > _QUERY_LENGTH_MAX:
-        raise ValueError(f"the options of an address may have {_QUERY_LENGTH_MAX} characters")
-    given = dict(parse_qsl(query, keep_blank_values=True))
+def _consumer_options(query: str) -> dict[str, str]:
+    """Returns the options by their names without the prefix. Raises ValueError."""
+    if query.count("&") >= _OPTIONS_MAX:
+        raise ValueError(f"an address may have {_OPTIONS_MAX} options")
+    pairs = parse_qsl(query, keep_blank_values=True)
+    given = {name.removeprefix(_PREFIX): text for name, text in pairs if name.startswith(_PREFIX)}
     for name in given:
-        if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) not in OPTION_NAMES:
-            raise ValueError(f"the option {name[:100]} is unknown")
+        if name not in OPTION_NAMES and name not in _IGNORED:
+            raise ValueError(f"the option {_PREFIX}{name[:100]} is unknown")
     return given

@@ -24,7 +24,7 @@ from node.protocols.amqp10.activemq.subscribing import DestinationSource
 from node.protocols.amqp10.activemq.transactions import CoordinatorTarget
 from node.protocols.amqp10.codec import Described, Symbol
 from node.protocols.amqp10.errors import Amqp10Error, Condition, error_of
-from node.protocols.amqp10.link_properties import consumer_priority
+from node.protocols.amqp10.link_properties import consumer_priority, ignored_settings
 from node.protocols.amqp10.publishing import ExchangeTarget
 from node.protocols.amqp10.rabbitmq.resolver import describe_dynamic, relayed_address
 
@@ -86,6 +86,9 @@ class DestinationResolver(termini.Resolver):
         reply = link.reply.source
         if reply is None:
             return await self._subscribe(link, await self._recover_durable(link))
+        if "shared" in reply.capabilities:
+            text = "shared subscriptions are not supported: use a virtual topic"
+            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         if not reply.dynamic:
             return await self._subscribe(link, _options(link, reply, _destination_of(reply)))
         destination = await self._create_temporary(reply)
@@ -174,15 +177,15 @@ def _options(
     if has_topic:
         reply.expiry_policy = "never" if is_durable else "link-detach"
         reply.timeout = 0
-    is_no_local = filters.apply_filter(link, filters.NO_LOCAL) is not None
-    if is_no_local and not all(member.is_topic for member in destination.parts()):
-        raise Amqp10Error(Condition.NOT_IMPLEMENTED, "no-local applies only to topics")
+    is_no_local = has_topic and filters.apply_filter(link, filters.NO_LOCAL) is not None
+    selector = filters.apply_selector(link)
     options = SubscribeOptions(
         destination=destination,
-        selector=filters.apply_selector(link),
+        selector=selector,
         priority=consumer_priority(link.attach),
         is_no_local=is_no_local,
         durable_name=link.attach.name if is_durable else "",
         is_browser=is_browser,
+        ignored=tuple(ignored_settings(link)),
     )
     return with_address_options(options, reply.address or "")

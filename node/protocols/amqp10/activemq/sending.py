@@ -21,7 +21,7 @@ from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.activemq.client import JmsClient
 from node.protocols.amqp10.conversion import stored
 from node.protocols.amqp10.conversion.jms import to_jms
-from node.protocols.amqp10.errors import Amqp10Error, Condition
+from node.protocols.amqp10.errors import Amqp10Error
 from node.protocols.amqp10.publishing import ExchangeTarget, check_user_id, reject
 from node.protocols.amqp10.sections import Message, Section, parse_message
 from node.protocols.amqp10.termini import TargetLink, TargetTerminus, Transaction, transaction_of
@@ -77,9 +77,6 @@ class DestinationTarget(TargetTerminus):
     def _convert(self, payload: bytes, message: Message) -> model.Message:
         peer = self._link.peer
         check_user_id(message.properties, peer.user)
-        if message.annotations.get("x-cc"):
-            text = "x-cc needs an address such as /queues/NAME"
-            raise Amqp10Error(Condition.NOT_IMPLEMENTED, text)
         destination = self._destination or stored.annotated_destination(
             message.properties.to or "", message.annotations.get(stored.TO_KIND)
         )

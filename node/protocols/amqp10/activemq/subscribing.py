@@ -10,6 +10,7 @@ from typing import Any
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.consuming import Disposition
 from node.api.queues.streams import STREAM_OFFSET
+from node.protocols.activemq.destinations.destination import Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.activemq.destinations.feeds import SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
@@ -107,6 +108,12 @@ class DestinationSource(SourceTerminus):
         cause = (error.description or error.condition) if error else ""
         tags = [tag for tag, _ in receipts]
         return self._subscription.settle_each(tags, disposition, transaction, cause)
+
+    def report_ignored(self, settings: list[str]) -> None:
+        peer = self._link.peer
+        for member in self._options.destination.parts():
+            if member.kind is Kind.QUEUE and not member.is_pattern:
+                peer.parts.api.ignored_settings.of_queue(member.name, settings, peer.context)
 
     async def flush(self) -> None:
         """Waits for earlier outcomes. Raises their failure only with rcv-settle-mode `second`."""

@@ -10,6 +10,7 @@ the CPU time of a conversion, so that the caller yields in time.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 from uuid import UUID
@@ -47,6 +48,7 @@ RECURRENCE = {
     "x-opt-delivery-repeat": REPEAT,
     "x-opt-delivery-cron": CRON,
 }
+_TIMING = (DELIVERY_TIME, DELIVERY_DELAY, *RECURRENCE)
 
 # This annotation holds a position in _BODY_TYPES.
 _BODY_TYPE = Symbol("x-opt-jms-msg-type")
@@ -99,15 +101,36 @@ def to_jms(
         group_sequence=int.from_bytes((properties.group_sequence or 0).to_bytes(4), signed=True),
         user_id=properties.user_id.decode(errors="replace") if properties.user_id else None,
         extra=data + origin,
+        ignored=ignored_annotations(message, unsupported=("x-cc",)),
     )
+
+
+def ignored_annotations(message: Message, *, unsupported: Iterable[str]) -> tuple[str, ...]:
+    """Returns the annotations that the address does not support, or that have the wrong type."""
+    annotations = message.annotations
+    if not annotations:
+        return ()
+    invalid = [name for name in _TIMING if name in annotations and _timing(message, name) is None]
+    return tuple(name for name in (*unsupported, *invalid) if annotations.get(name))
 
 
 def milliseconds(message: Message, annotation: str) -> int:
     """Returns DELIVERY_TIME or DELIVERY_DELAY, or 0. Raises Amqp10Error."""
-    value = message.annotations.get(annotation) or 0
-    if not isinstance(value, int) or value >= 1 << 53:
+    value = int(_timing(message, annotation) or 0)
+    if value >= 1 << 53:
         raise Amqp10Error(Condition.INVALID_FIELD, f"{annotation} must count milliseconds")
-    return max(0, int(value))
+    return max(0, value)
+
+
+def _timing(message: Message, annotation: str) -> int | str | None:
+    """Returns one of _TIMING, or None if it has the wrong type. Like ActiveMQ, it takes any kind
+    of number."""
+    value = message.annotations.get(annotation)
+    if RECURRENCE.get(annotation) == CRON:
+        return value if isinstance(value, str) else None
+    if isinstance(value, float) and abs(value) < 1 << 63:
+        return int(value)
+    return value if isinstance(value, int) else None
 
 
 def _java_properties(message: Message, now_ms: int) -> dict[str, java.PropertyValue]:
@@ -140,11 +163,10 @@ def _scheduler_properties(message: Message, now_ms: int) -> dict[str, java.Prope
     if delay_ms > 0:
         timing[DELAY] = delay_ms
     for annotation, name in RECURRENCE.items():
-        if (value := message.annotations.get(annotation)) is None:
+        if annotation not in message.annotations:
             continue
-        if not isinstance(value, str if name == CRON else int):
-            raise Amqp10Error(Condition.INVALID_FIELD, f"{annotation} has the wrong type")
-        if not isinstance(value, int) or value > 0:
+        value = _timing(message, annotation) or 0
+        if isinstance(value, str) or value > 0:
             timing[name] = _to_java(value)
     return timing
 

@@ -24,7 +24,7 @@ from node.protocols.amqp10.codec import Array, Described, Symbol, ULong
 from node.protocols.amqp10.consuming import QueueSource
 from node.protocols.amqp10.errors import Amqp10Error, Condition
 from node.protocols.amqp10.filters import apply_selector
-from node.protocols.amqp10.link_properties import consumer_priority
+from node.protocols.amqp10.link_properties import consumer_priority, ignored_settings
 from node.protocols.amqp10.publishing import ExchangeTarget
 from node.protocols.amqp10.rabbitmq.addresses import (
     MANAGEMENT,
@@ -37,7 +37,7 @@ from node.protocols.amqp10.rabbitmq.addresses import (
 )
 from node.protocols.amqp10.rabbitmq.management import PairKey, RequestTarget, ResponseSource
 from node.protocols.amqp10.sections import Properties
-from node.protocols.amqp10.stream_filters import has_stream_filter
+from node.protocols.amqp10.stream_filters import stream_filter_kinds
 from node.protocols.amqp10.streams import StreamSource
 from node.protocols.amqp10.termini import (
     Peer,
@@ -91,14 +91,28 @@ class RabbitResolver(Resolver):
         if wanted.address == MANAGEMENT:
             return ResponseSource(link, self._management_responses)
         if not (wanted.address and is_rabbitmq_address(wanted.address)):
-            if wanted.address and has_stream_filter(link.attach.source):
-                name = wanted.address.removeprefix("queue://")  # RabbitMQ accepts a bare name.
-                return await self._consume(link, await self._find(name))
-            return None
+            stream = await self._filtered_stream(link.attach.source)
+            return None if stream is None else await self._consume(link, stream)
         address = await self._parse_and_declare(wanted.address)
         if address.exchange:
             return await self._consume_exchange(link, address)
         return await self._consume(link, await self._find(address.key))
+
+    async def _filtered_stream(self, source: p.Source | None) -> QueueHandle | None:
+        """Returns the stream that a link with stream filters gives by its bare name, as RabbitMQ
+        allows. Any other such address is one of ActiveMQ's destinations."""
+        if source is None or not source.address or not stream_filter_kinds(source.filter):
+            return None
+        peer = self._peer
+        name = source.address.removeprefix("queue://")
+        # The destination model checks its own rights, such as those on a topic.
+        with ignoring("PERMISSION_DENIED", "BAD_NAME"):
+            queue = await retrying(
+                lambda: self._api.queues.open(name, peer.new_context(), peer.queue_owner())
+            )
+            if queue is not None and queue.is_stream:
+                return queue
+        return None
 
     async def _parse_and_declare(self, text: str) -> Address:
         address = parse_address(text)
@@ -129,6 +143,7 @@ class RabbitResolver(Resolver):
         priority = consumer_priority(link.attach)
         source = source_class(link, queue, priority=priority, selector=apply_selector(link))
         await source.start()
+        source.report_ignored(ignored_settings(link))
         return source
 
     # --- queues that end with their link
@@ -164,7 +179,10 @@ class RabbitResolver(Resolver):
         async with self._new_queue() as name:
             binding = Binding(source=address.exchange, queue=name, routing_key=address.key)
             await retrying(partial(Exchanges(self._api, self._peer).bind, binding))
-            return await self._consume(link, await self._find(name), _OwningSource)
+            source = await self._consume(link, await self._find(name), _OwningSource)
+        ignored = ignored_settings(link)
+        self._api.ignored_settings.of_exchange(address.exchange, ignored, self._peer.context)
+        return source
 
     @asynccontextmanager
     async def _new_queue(self) -> AsyncIterator[str]:

@@ -1,6 +1,6 @@
 """Deployments on which the brokers once differed, reduced to the steps that showed it."""
 
-from tests.amqp.parity.deployments.player import AMQP
+from tests.amqp.parity.deployments.player import AMQP, AMQP10
 from tests.deployments.model import (
     Bind,
     DeclareQueue,
@@ -21,6 +21,11 @@ def _queue(name, queue_type, arguments):
 
 
 CASES = {
+    "ActiveMQ's schedules are ignored": [
+        _queue("q0", "classic", {"description": "long " * 2_000}),
+        Publish(AMQP10, "q0", ("m000",), headers={"x-opt-delivery-cron": "0 * * * *"}),
+        Publish(AMQP, "q0", ("m001",), headers={"AMQ_SCHEDULED_CRON": "0 * * * *"}),
+    ],
     "a full quorum queue redelivers a requeued message": [
         _queue("q0", "quorum", {"x-max-length": 1}),
         Subscribe("c", AMQP, "q0"),
