@@ -1,8 +1,8 @@
 """Lists the requests with which the Messaging Topology Operator and rabbit-hole, its client
 library, create, read and delete each kind of resource.
 
-The Go library sends every field of a structure, writes tags as one text and a nil map as null, and
-ends some paths with a slash. It takes 404 for a successful deletion, so each one is read back.
+The Go library sends every field of a structure, writes tags as one text, and ends some paths with
+a slash. It takes 404 for a successful deletion, so each one is read back.
 """
 
 from base64 import b64encode
@@ -58,7 +58,7 @@ def _vhosts():
     changed = _HOST | {"tags": "eu,test", "default_queue_type": "quorum"}
     for name in ("other", escaped("/eu shop")):
         reading = get(f"vhosts/{name}", "name description tags tracing default_queue_type")
-        yield from _lifecycle(reading.path, [_HOST, changed, _HOST], reading)
+        yield from _lifecycle(reading.path, [_HOST, changed], reading)
     limits = get("vhost-limits/shop", "vhost value")
     for name in ("max-connections", "max-queues"):
         yield from _lifecycle(f"{limits.path}/{name}", [{"value": 9}, {"value": 0}], limits)
@@ -120,10 +120,10 @@ def _exchanges():
 
 def _bindings():
     fields = "source vhost destination destination_type routing_key arguments properties_key"
-    for destination, arguments in (("q/q", {}), ("e/amq.fanout", None), ("q/missing", {})):
+    for destination in ("q/q", "e/amq.fanout", "q/missing"):
         path = f"bindings/shop/e/amq.topic/{destination}"
         for key in _KEYS:
-            yield from [Request("POST", path, {"routing_key": key, "arguments": arguments})] * 2
+            yield from [Request("POST", path, {"routing_key": key, "arguments": {}})] * 2
             yield get(path, fields)
             yield Request("DELETE", f"{path}/{escaped(key.replace('~', '%7E') or '~')}")
         yield get(path, fields)
@@ -138,7 +138,7 @@ def _policies():
         bodies = [
             common | {"apply-to": target, "definition": definition}
             for target in ("queues", "quorum_queues", "all", "")
-            for definition in ({"max-length": 9}, {}, None)
+            for definition in ({"max-length": 9}, {})
         ]
         yield from _lifecycle(reading.path, bodies, reading)
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 import pytest_asyncio
 
+from tests.amqp.parity.acceptance import REFUSED_REDECLARATIONS, refused_only_by
 from tests.amqp.parity.comparison import BrokerPair, broker_pair
 from tests.amqp.parity.differences import DIFFERENCES
 from tests.amqp.parity.probe import call
@@ -73,6 +74,12 @@ def test_a_priority_chooses_the_same_active_consumer(brokers, queue_type) -> Non
     brokers.require([consume(3, arguments={"x-priority": 5})], counts(ready=0))
     brokers.require([publish("second")], counts(ready=1))
     brokers.require([call(2, "Basic.Ack", delivery_tag=1)], counts(ready=0))
+
+
+@pytest.mark.parametrize("kind", REFUSED_REDECLARATIONS)
+def test_nothing_else_that_rabbitmq_accepts_is_refused(cluster, reference, kind) -> None:
+    refused = refused_only_by(cluster.nodes[1].amqp_endpoint, reference, kind)
+    assert refused == {("redeclare", name) for name in REFUSED_REDECLARATIONS[kind]}
 
 
 @pytest.mark.parametrize("statement", DIFFERENCES)

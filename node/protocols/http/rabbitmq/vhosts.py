@@ -68,7 +68,7 @@ async def put_vhost(call: ManagementCall) -> JsonReply:
 
 
 def _settings_change(vhost: str, given: JsonObject) -> PutVirtualHostRequest:
-    """As in RabbitMQ, the default queue type stays unless another is given."""
+    """The default queue type stays unless another is given."""
     for field in ("tracing", "protected_from_deletion"):
         if given.get(field) not in (None, False, "false"):
             raise bad_request(field, "is not supported")

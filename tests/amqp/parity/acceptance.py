@@ -1,18 +1,10 @@
-"""Requires quorumq to accept each argument wherever RabbitMQ does. It may accept more."""
+"""Finds the arguments that RabbitMQ accepts in some place, and quorumq refuses there."""
 
 from contextlib import closing
 from uuid import uuid4
 
 import pika
-import pytest
 from pika.exceptions import ChannelClosedByBroker
-
-from tests.amqp.parity.test_parity import reference
-
-__all__ = ["reference"]
-
-# The first test may have to download RabbitMQ.
-pytestmark = pytest.mark.timeout(400)
 
 ARGUMENTS = {
     "x-expires": 10**7,
@@ -103,16 +95,14 @@ class Uses:
             channel.queue_declare(name, durable=True, arguments=typed)
 
 
-@pytest.mark.parametrize("kind", REFUSED_REDECLARATIONS)
-def test_nothing_else_that_rabbitmq_accepts_is_refused(cluster, reference, kind):
+def refused_only_by(node, reference, kind):
     with (
         closing(Uses(reference, kind)) as theirs,
-        closing(Uses(cluster.nodes[1].amqp_endpoint, kind)) as ours,
+        closing(Uses(node, kind)) as ours,
     ):
-        refused = {
+        return {
             (use, name)
             for use in Uses.NAMES
             for name, value in ARGUMENTS.items()
             if not ours.accepts(use, {name: value}) and theirs.accepts(use, {name: value})
         }
-    assert refused == {("redeclare", name) for name in REFUSED_REDECLARATIONS[kind]}
