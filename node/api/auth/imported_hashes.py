@@ -49,7 +49,7 @@ class SaltedHash(NamedTuple):
         verifier = scram.make_verifier(self.digest.hex(), scram.SHA_256)
         return f"{self.algorithm}${self.salt.hex()}${verifier}"
 
-    def import_id(self, previous: str, *, keeps_connections: bool = False) -> str:
+    def import_id(self, previous: str, keeps_connections: bool) -> str:
         """Returns the `password_id` that follows `previous`. This must run in a thread.
 
         It is unchanged for the same hash, so that setting that again ends no connection.

@@ -286,9 +286,7 @@ async def _new_imported_hash(
     except ValueError as error:
         raise bad_request("password_hash", str(error)) from None
     previous = user.password_id if user else ""
-    import_id = await asyncio.to_thread(
-        parsed.import_id, previous, keeps_connections=keeps_connections
-    )
+    import_id = await asyncio.to_thread(parsed.import_id, previous, keeps_connections)
     if import_id == previous:
         return "", ""
     return await asyncio.to_thread(parsed.stored), import_id

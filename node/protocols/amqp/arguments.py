@@ -65,6 +65,11 @@ class InvalidArgument(ValueError):
         self.why = why
 
 
+class MaxAgeWithoutStream(InvalidArgument):
+    def __init__(self) -> None:
+        super().__init__("x-max-age", "only streams support it; use x-message-ttl")
+
+
 def _typed(value: object, kind: type) -> Any:
     if type(value) is not kind:
         raise ValueError(f"{{unacceptable_type,{_TYPE_NAMES.get(type(value), 'other')}}}")
@@ -185,6 +190,8 @@ def queue_config(
     if arguments.get("x-queue-type") == "stream":
         _check_stream(arguments, durable=durable, auto_delete=auto_delete)
         converters = _STREAM_ARGUMENTS
+    elif "x-max-age" in arguments:
+        raise MaxAgeWithoutStream
     for name, (field, convert) in converters.items():
         if name in arguments:
             fields[field] = _converted(name, convert, arguments[name])

@@ -11,7 +11,12 @@ from node.api.queues.named_queues import QueueHandle, QueueLocked, QueueOwner
 from node.api.queues.streams import NotForStreams, queue_type
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.arguments import InvalidArgument, queue_config, unrecorded
+from node.protocols.amqp.arguments import (
+    InvalidArgument,
+    MaxAgeWithoutStream,
+    queue_config,
+    unrecorded,
+)
 from node.protocols.amqp.declarations import (
     REPLY_QUEUE,
     RESERVED_PREFIX,
@@ -29,7 +34,6 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink, Declarer
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
-_MAX_AGE = "x-max-age"
 _STRATEGY = "x-dead-letter-strategy"
 # NServiceBus 7 to 9 declares this stream to test for at-least-once dead-lettering, which RabbitMQ
 # ties to its streams. It never uses the stream, and earlier releases have created an ordinary queue
@@ -88,7 +92,7 @@ async def apply_declaration(
 ) -> pb.DeclareQueueResponse:
     """Declares a queue for AMQP or the management API, and reports the ignored arguments.
 
-    Like RabbitMQ, it refuses the arguments of another type of queue only if the queue is new.
+    As in RabbitMQ, an existing queue ignores `x-max-age`, and a classic one another strategy.
     """
     is_generated = name.startswith(RESERVED_PREFIX)
     default_type = "" if is_generated else api.virtual_hosts.default_queue_type(context.namespace)
@@ -109,33 +113,30 @@ async def apply_declaration(
             replaces_arguments=replaces_arguments,
         )
 
-    config = config_of(method.arguments)
-    ignored = _of_other_types(method, config)
-    if ignored and await api.queues.open(name, context, owner) is None:
-        raise InvalidArgument(ignored[0], "this type of queue does not support it")
+    arguments = dict(method.arguments)
+    try:
+        config = config_of(arguments)
+    except MaxAgeWithoutStream as error:
+        if await api.queues.open(name, context, owner) is None:
+            raise
+        del arguments[error.name]
+        config = config_of(arguments)
+    is_at_least_once = config.dead_letter_strategy == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
+    if is_at_least_once and owner is not None and not await api.queues.owns(name, context, owner):
+        raise InvalidArgument(_STRATEGY, "an exclusive queue does not support it")
     try:
         response = await declare(config)
     except RequestRefused as refused:
         fields = [violation.field for violation in refused.error.field_violations]
         if fields != ["config.dead_letter_strategy"] or queue_type(config) != "classic":
             raise
-        others = {key: value for key, value in method.arguments.items() if key != _STRATEGY}
-        response = await declare(config_of(others))
-        ignored.append(_STRATEGY)
-    ignored += unrecorded(method.arguments, config.arguments_json)
+        del arguments[_STRATEGY]
+        response = await declare(config_of(arguments))
+    ignored = [key for key in method.arguments if key not in arguments]
+    ignored += unrecorded(arguments, config.arguments_json)
     if ignored and not is_generated:
         api.ignored_settings.of_queue(name, ignored, context)
     return response
-
-
-def _of_other_types(method: m.QueueDeclare, config: pb.QueueConfig) -> list[str]:
-    """Returns the arguments that this type of queue cannot honour."""
-    names = []
-    if _MAX_AGE in method.arguments and not config.stream:
-        names.append(_MAX_AGE)
-    if method.exclusive and config.dead_letter_strategy == pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE:
-        names.append(_STRATEGY)
-    return names
 
 
 class QueueMethods:

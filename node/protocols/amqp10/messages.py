@@ -239,16 +239,11 @@ def outgoing(
         if name == EXCHANGE_HEADER:
             exchange = header.value.decode(errors="replace")
         elif name == DEATHS_HEADER and (history := deaths_of(record)) is not None:
-            annotations = {
-                **_added_annotations(record),
-                **_death_annotations(history),
-                **(annotations or {}),
-            }
+            of_letter = _letter_annotations(record, history, shows_count)
+            annotations = {**of_letter, **(annotations or {})}
             was_acquired = True
             if queue:
                 failures = min(failures + history.failed_deliveries, UINT_MAX)
-            if shows_count and history.failed_deliveries:
-                annotations["x-delivery-count"] = history.failed_deliveries
     default_key = "" if exchange else queue
     route = (exchange, record.subject or default_key) if queue else None
     data = record.protocol_data
@@ -278,6 +273,15 @@ def outgoing(
     if queue and message.properties.reply_to:
         message.properties.reply_to = stored.rabbitmq_reply_address(message.properties.reply_to)
     return _before_body(message, hop, annotations) + body
+
+
+def _letter_annotations(
+    record: pb.Record, history: DeathHistory, shows_count: bool
+) -> dict[str, Any]:
+    annotations = _added_annotations(record) | _death_annotations(history)
+    if shows_count and history.failed_deliveries:
+        annotations["x-delivery-count"] = history.failed_deliveries
+    return annotations
 
 
 def _around_body(

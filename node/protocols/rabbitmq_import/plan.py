@@ -220,8 +220,11 @@ class ImportPlan:
         if kind not in amqp.QUEUE_TYPES:
             self._report.skip(item, f"Queues of type {kind} are not supported.", EDIT_ADVICE)
             return
+        declared = arguments | {"x-queue-type": kind}
+        if kind != "stream":
+            declared.pop("x-max-age", None)
         config = amqp.queue_config(
-            arguments | {"x-queue-type": kind},
+            declared,
             durable=definition.get("durable", bool, True),
             auto_delete=definition.get("auto_delete", bool, False),
         )

@@ -79,7 +79,8 @@ def test_a_priority_chooses_the_same_active_consumer(brokers, queue_type) -> Non
 @pytest.mark.parametrize("kind", REFUSED_REDECLARATIONS)
 def test_nothing_else_that_rabbitmq_accepts_is_refused(cluster, reference, kind) -> None:
     refused = refused_only_by(cluster.nodes[1].amqp_endpoint, reference, kind)
-    assert refused == {("redeclare", name) for name in REFUSED_REDECLARATIONS[kind]}
+    redeclarations = {("redeclare", name) for name in REFUSED_REDECLARATIONS[kind]}
+    assert refused == {("bind", "description"), *redeclarations}  # A binding is limited to 4 KiB.
 
 
 @pytest.mark.parametrize("statement", DIFFERENCES)

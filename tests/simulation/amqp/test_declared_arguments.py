@@ -143,7 +143,9 @@ async def test_what_rabbitmq_accepts_is_accepted_and_reported(cluster, channel, 
     for given in (large, of_other_types):
         await channel.declare("own", limited | given, exclusive=True)
         await api(cluster, "PUT", "queues/shop/q", {"arguments": limited | given})
-    assert await listed(cluster) == {"own": limited, "q": limited}
+    imported = {"name": "old", "arguments": limited | arguments(max_age="1h")}
+    await api(cluster, "POST", "definitions/shop", {"queues": [imported]})
+    assert await listed(cluster) == dict.fromkeys(("own", "q", "old"), limited)
     await api(cluster, "PUT", "exchanges/shop/x", {"type": "direct", "arguments": large})
     retries = {"delayed-retry-type": "failed", "delayed-retry-min": 9}
     definition = {"consumer-disconnected-timeout": 9, **retries}

@@ -22,7 +22,7 @@ def _queue(name, queue_type, arguments):
 
 CASES = {
     "ActiveMQ's schedules are ignored": [
-        _queue("q0", "classic", {"description": "long " * 2_000}),
+        _queue("q0", "classic", {}),
         Publish(AMQP10, "q0", ("m000",), headers={"x-opt-delivery-cron": "0 * * * *"}),
         Publish(AMQP, "q0", ("m001",), headers={"AMQ_SCHEDULED_CRON": "0 * * * *"}),
     ],
