@@ -14,7 +14,8 @@ import click
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
-from node.cli.framework.output import as_dict, shown, shown_bytes, shown_duration, table
+from node.cli.framework.output import as_dict, shown, shown_bytes, table
+from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from node.log.tiering.status import KEEPS_ALL_RECORDS
 from quorumq import Client, QuorumqError
