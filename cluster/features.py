@@ -139,3 +139,4 @@ VIRTUAL_HOSTS: Final = 26  # A namespace can limit its queues, and a user can ha
 GIVEN_PREFIXES: Final = 26  # An ACL entry on `PREFIX**` matches names as clients gave them.
 
 IGNORED_SETTINGS: Final = 27  # The event log names a setting without effect once per resource.
+DERIVED_RECOVERIES: Final = 27  # The catalog learns of its own forced recovery from its log.

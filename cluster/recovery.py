@@ -152,11 +152,11 @@ class Recovery:
     async def _serve_go_on(self, request: pb.RecoveryRequest) -> Empty:
         """Recovers the local replica on behalf of another node, the coordinator.
 
-        A recovery of the controller can be recorded only afterwards. The coordinator tries that
-        too, but restarts as soon as there is a leader if its own replica is salvaged.
+        Until an upgrade from an older release has ended, a command must record a recovery of the
+        controller. The coordinator sends one too, but restarts first if it is salvaged.
         """
         await self._go_on(request)
-        if request.group_id == CONTROLLER_GROUP_ID:
+        if request.group_id == CONTROLLER_GROUP_ID and not self._catalog.derives_recoveries:
             note = NoteRecovery(group_id=CONTROLLER_GROUP_ID)
             with suppress(ControllerUnavailable):
                 await self._controller.propose(note, timeout_ms=_NOTE_TIMEOUT_MS)

@@ -181,12 +181,16 @@ def note_recovery(tables: Tables, command: NoteRecovery) -> CatalogReply:
     group = tables.group(command.group_id)
     if group is None:
         return _refused(CatalogReason.GROUP_NOT_FOUND, f"no group {command.group_id}")
+    mark_recovered(tables, group, tables.counters.wall_ms)
+    return Done()
+
+
+def mark_recovered(tables: Tables, group: CatalogGroup, at_ms: int) -> None:
     observed = group.observed
     if tables.counters.machine_version >= features.RECOVERED_REPORTS:
         # The surviving replica may have a lower index and term than the lost ones last reported.
         observed = replace(observed, index=0, term=0)
-    tables.put(replace(group, recovered_at_ms=tables.counters.wall_ms, observed=observed))
-    return Done()
+    tables.put(replace(group, recovered_at_ms=at_ms, observed=observed))
 
 
 def desired_replicas(group: CatalogGroup) -> DesiredReplicas:

@@ -15,8 +15,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, ClassVar
 
+from cluster import features
 from cluster.controller import apply_groups, apply_members, apply_operations
 from cluster.controller import commands as c
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.controller.tables import Tables
 
 # A handler takes (catalog, command), and must finish its checks before it changes anything.
@@ -64,6 +66,26 @@ class Catalog(Tables):
             )
             self._counters.put(replace(self.counters, version=self.version + 1))
         return replace(reply, version=self.version)
+
+    def apply_recovery(self) -> None:
+        """Applies the entry with which a forced recovery of the controller begins."""
+        if self.counters.machine_version >= features.SALVAGED_REPLICAS:
+            self.skip_forgotten_ids()
+        group = self.group(CONTROLLER_GROUP_ID)
+        if group is not None and self.derives_recoveries:
+            # The entry has no timestamp, so the recovery is dated just after what precedes it.
+            at_ms = max(self.latest_time_ms(), group.recovered_at_ms) + 1
+            apply_groups.mark_recovered(self, group, at_ms)
+            self._counters.put(replace(self.counters, version=self.version + 1))
+
+    @property
+    def derives_recoveries(self) -> bool:
+        """Whether a recovery of the controller is recorded without a NoteRecovery."""
+        return self.counters.machine_version >= features.DERIVED_RECOVERIES
+
+    def latest_time_ms(self) -> int:
+        """Returns the latest of the wall times with which that of a recovery is compared."""
+        return self.counters.wall_ms
 
     @property
     def is_unused(self) -> bool:

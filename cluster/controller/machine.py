@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
 from cluster.controller.model import Counters, known_machine_version
@@ -65,9 +64,8 @@ class CatalogMachine:
         for entry in entries:
             assert entry.index > self.applied_index, f"{entry.index} after {self.applied_index}"
             # Only the term of a forced recovery begins with a configuration.
-            is_recovery = entry.kind == EntryKind.CONFIGURATION and entry.term > self._applied_term
-            if is_recovery and self.catalog.counters.machine_version >= features.SALVAGED_REPLICAS:
-                self.catalog.skip_forgotten_ids()
+            if entry.kind == EntryKind.CONFIGURATION and entry.term > self._applied_term:
+                self.catalog.apply_recovery()
             self.applied_index, self._applied_term = entry.index, entry.term
             replies.append(self._apply(entry) if entry.kind == EntryKind.COMMAND else None)
         changes = self.catalog.take_changes()

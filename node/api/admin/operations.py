@@ -221,8 +221,8 @@ class AdminOperations:
     async def recover_partition(
         self, request: pb.RecoverPartitionRequest, call: Call
     ) -> pb.RecoverPartitionResponse:
-        """Records the possible loss in the catalog before it recovers a partition. For the
-        controller, that is possible only afterwards."""
+        """Records the possible loss in the catalog before it recovers a partition. The
+        controller's own recovery follows from its log or, at an older version, is recorded last."""
         deadline = Deadline.of(call)
         lost_nodes = tuple(request.lost_node_ids)
         group_id = CONTROLLER_GROUP_ID
@@ -239,6 +239,7 @@ class AdminOperations:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")
         is_controller = not request.topic
         note = c.NoteRecovery(group_id=group_id)
+        is_derived = is_controller and self.access.catalog.derives_recoveries
         recovery = self.cluster.recovery
         try:
             node_id = await recovery.choose(group_id, lost_nodes=lost_nodes)
@@ -248,7 +249,9 @@ class AdminOperations:
         except RecoveryRefused as error:
             raise RequestRefused("OPERATION_CONFLICT", str(error)) from error
         await self.router.hold(group_id, deadline)  # waits for the recovered group's leader
-        if is_controller:
+        if is_derived:
+            await self.access.current(deadline)  # The recovery is committed before the reply.
+        elif is_controller:
             await self.access.command(lambda: note, c.Done, deadline)
         return pb.RecoverPartitionResponse(leader=self.router.leader(group_id))
 

@@ -155,7 +155,9 @@ class StoreOwnership:
         directories matter only once the store is in use."""
         if later := self._read_note().later_object:
             return f"the object {later} is from a later state of this cluster"
-        refusal = RECOVERED if self._is_recovered() else await self._check_directories()
+        refusal = await self._check_directories()
+        if not refusal and self._is_recovered():
+            refusal = RECOVERED
         if refusal and (self.agreement.is_in_use or await self._has_partition_folders()):
             return refusal
         return await self._check_claims()
@@ -376,6 +378,8 @@ class StoreOwnership:
         while True:
             note = self._note()
             state = self._read_note()
+            if note is None and self.catalog.derives_recoveries:
+                state.recovered_at_ms = self._recovered_at_ms()  # It precedes the store's use.
             change(state)
             if note is not None and state == self._read_note():
                 return state

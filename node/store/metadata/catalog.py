@@ -22,6 +22,7 @@ from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.mirrors.topics import unlist_deleted
 from node.store.metadata.objects import apply as apply_objects
 from node.store.metadata.objects import commands as o
+from node.store.metadata.objects.model import NODE_KIND, REMOTE_STORE_NOTE
 from node.store.metadata.renaming import RenameTopic, rename_topic
 from node.store.metadata.restore import apply as apply_restore
 from node.store.metadata.routing import apply as apply_routing
@@ -145,6 +146,11 @@ class TopicCatalog(MirrorTables, Catalog):
         """
         topics = map(self.internal_topic, INTERNAL_TOPICS)
         return [topic.group_ids for topic in topics if topic is not None]
+
+    def latest_time_ms(self) -> int:
+        """The clocks may have been set back since the remote store was first used."""
+        note = self.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)
+        return max(super().latest_time_ms(), note.created_at_ms if note else 0)
 
     def skip_forgotten_ids(self) -> None:
         """Skips the ids that may have been issued by commands which a forced recovery has lost.

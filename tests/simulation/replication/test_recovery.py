@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.store.metadata.topics import commands as t
@@ -133,8 +134,33 @@ async def test_two_of_three_nodes_are_lost_and_with_them_the_controller(cluster:
     assert [partition.latest_offset for partition in await described(cluster, 1)] == [2]
 
 
-@simulated(nodes=5)
-async def test_the_survivor_records_the_recovery_of_the_controller(cluster):
+@simulated
+async def test_the_recovery_of_the_controller_is_recorded_despite_a_crash(cluster):
+    survivor = cluster.nodes[1]
+    for node_id in (2, 3):
+        await cluster.nodes[node_id].crash()
+    await asyncio.sleep(SILENT_S)
+
+    async def restart():
+        await survivor.engine.sync()
+        await survivor.crash()
+        survivor.start()
+        await cluster.until(lambda: survivor.is_up and recovered_at_ms(), "recorded recovery")
+
+    def recovered_at_ms():
+        group = survivor.broker.catalog.group(CONTROLLER_GROUP_ID)
+        return group and group.recovered_at_ms
+
+    assert not recovered_at_ms()
+    await survivor.broker.cluster.recovery.go_on(CONTROLLER_GROUP_ID, 1)
+    await restart()
+    first_ms = recovered_at_ms()
+    await restart()
+    assert recovered_at_ms() == first_ms
+
+
+@simulated(nodes=5, machine_version=features.DERIVED_RECOVERIES - 1)
+async def test_the_survivor_records_the_recovery_of_an_older_controller(cluster):
     """The coordinator may not get to it, because a salvaged node restarts at that moment."""
     survivor = cluster.brokers()[0].cluster
     coordinator = cluster.brokers()[4].cluster

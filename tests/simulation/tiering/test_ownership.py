@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.log.tiering import collector, names, ownership
 from quorumq import QuorumqError
 from tests.simulation.disk_copies import copy_of, started
@@ -175,3 +176,23 @@ def test_by_default_a_deleted_topic_stays_as_long_as_it_had_existed(age_s, kept_
 
     monkeypatch.setattr(collector, "DEFAULT_GRACE_MS", 50_000)
     with_tiering.run(scenario, nodes=1, remote_grace_ms=None)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("is_used_first", [True, False])
+@with_tiering(nodes=1)
+async def test_only_a_recovery_after_the_first_use_ends_the_ownership(scene, *, is_used_first):
+    async def recover():
+        node = scene.cluster.nodes[1].broker.cluster
+        core = node.host.groups[CONTROLLER_GROUP_ID].core
+        core.become_follower(term=core.term, leader_id=0)  # A leader would refuse.
+        await node.recovery.go_on(CONTROLLER_GROUP_ID, node.node_id)
+
+    if not is_used_first:
+        await recover()
+    await fill(scene)
+    assert not await scene.client.admin.own_remote_store()
+    for _ in range(2):
+        await recover()
+        await scene.reports(ownership.RECOVERED)
+        assert await scene.client.admin.own_remote_store()
