@@ -115,6 +115,12 @@ class RoutedDenies:
         yield cost_us
         return found
 
+    def inherited_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
+        """Returns the denied sources to record. The entries on the place itself apply anyway."""
+        direct_sources = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
+        all_sources = yield from self.denied_sources(rules, place)
+        return all_sources - direct_sources
+
     def following(self, arrival: Arrival) -> Steps[list[Arrival]]:
         """Returns where messages can go next."""
         place, key = arrival

@@ -212,11 +212,8 @@ class SourceRecorder:
         is_missing = topic is None and queue is None
         if is_missing or ANY_SOURCE in recorded:  # ANY_SOURCE includes every further source.
             return False
-        rules = self._current_rules()
-        # The entries on the place itself apply without being recorded.
-        direct_sources = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
-        all_sources = yield from self._routed.denied_sources(rules, place)
-        sources = merged_sources(recorded, all_sources - direct_sources)
+        inherited = yield from self._routed.inherited_sources(self._current_rules(), place)
+        sources = merged_sources(recorded, inherited)
         if sources == recorded:
             return False
         if topic is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cluster import features
@@ -20,6 +20,7 @@ from node.base.rpc import backup_methods as methods
 from node.base.rpc.fan_out import for_each
 from node.cli.backup import inventory, packs, reader
 from node.cli.backup.calls import BackupCalls, ClusterCatalog
+from node.cli.backup.denied_sources import add_denied_sources
 from node.cli.backup.errors import BackupFailed
 from node.cli.backup.manifest import FileSource, Manifest, Pack, TopicFiles
 from node.cli.backup.topology import policies_in, promote_policies, restored_bindings
@@ -89,8 +90,12 @@ class BackupRestore:
         self._promote_topics(self._catalog)
         names = sorted({*self.names.values(), *(row.name for row in self._catalog.topics)})
         target = await self.calls.catalog(
-            ("topics", "objects", "exchanges"), lambda _: self.calls.topic_rows(names=names)
+            ("topics", "objects", "exchanges", "acls"), lambda _: self.calls.topic_rows(names=names)
         )
+        if self.names:  # A whole backup brings its routes along.
+            single_names = self._single_names()
+            rows = [row for row in self._catalog.topics if row.name in single_names]
+            await asyncio.to_thread(add_denied_sources, rows, self._catalog_parts(), target)
         self._warn_of_omissions(target)
         self._choose_policies(target)
         topics, is_started = await self._plan(target)
@@ -132,6 +137,13 @@ class BackupRestore:
         await for_each(pending, self._reveal, _AT_ONCE)
         self.restored_packed = len(upload.hidden)
         return topics
+
+    def _catalog_parts(self) -> Iterator[pb.BackupCatalog]:
+        yield self._catalog
+        for pack in self.backup.packs or ():
+            rows = packs.read_rows(self.store, pack)
+            self._promote_topics(rows)
+            yield rows
 
     def _promote_topics(self, rows: pb.BackupCatalog) -> None:
         """Keeps the topics of a standby's backup in the scope of their mirror's policies."""
@@ -238,7 +250,7 @@ class BackupRestore:
             raise BackupFailed("NOT_ENOUGH_NODES", text)
         existing = {row.name: row for row in target.rows.topics}
         topics = []
-        wanted = {*self.names, *self._holding_queues()}
+        wanted = self._single_names()
         queue_topics = _queue_topics(self._catalog)
         for files, row in zip(self._files, self._catalog.topics, strict=True):
             if wanted and row.name not in wanted:
@@ -287,6 +299,10 @@ class BackupRestore:
         if other is not None:
             raise _in_the_way(other, _NEEDS_EMPTY_CLUSTER)
         return False
+
+    def _single_names(self) -> set[str]:
+        """Returns the topics to restore by their names in the backup, or none for all of it."""
+        return {*self.names, *self._holding_queues()}
 
     def _holding_queues(self) -> list[str]:
         """Returns the queues that hold the delayed messages of single topics. Like schedules, they

@@ -182,3 +182,37 @@ async def test_restored_and_mirrored_copies_stay_closed(east, west, *, placement
         assert may(site, "ann", Action.CONSUME, "default/other")
         for name in "before-the-deny", "after-the-route":
             assert not may(site, "ann", Action.CONSUME, f"default/{name}")
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("listed_max", [0, 64], ids=["packed", "listed"])
+@two_sites(nodes=1)
+async def test_a_restore_applies_newer_entries_to_the_routes_in_the_backup(
+    east, west, *, listed_max, monkeypatch
+):
+    monkeypatch.setattr(small_topics, "LISTED_MAX", listed_max)
+    routing = east.client.routing
+    fed = ["bound", "unrouted", "dead", "dead-by-policy", "mapped"]
+    for name in *fed, "other", "payroll":
+        await routing.declare_queue(name)
+    await routing.declare_exchange("pay", "direct", durable=True, alternate_exchange="amq.fanout")
+    await routing.declare_queue("between", **to_queue("dead"))
+    await routing.bind("pay", queue="between")
+    await routing.bind("pay", queue="bound")
+    await routing.bind("amq.fanout", queue="unrouted")
+    await routing.bind("amq.direct", queue="other")
+    await east.client.policies.set_policy("p", "^payroll$", **to_queue("dead-by-policy"))
+    await east.client.mqtt.set_mapping("keys/#", topic="mapped", direction="in")
+    scene = BackupScene(east.cluster, east.client)
+    await scene.create()
+    security = west.client.security
+    await security.create_user("ann")
+    await security.grant("ann", "consume", topic="*/*")
+    for resource in "default/pay*", "mqtt-topic:default/keys/#":
+        await security.grant("ann", "consume", topic=resource, deny=True)
+
+    names = {name: f"copy-{name}" for name in (*fed, "other")} | {"dead": "dead"}
+    await scene.restore(west.client, names)
+
+    readable = [one for one in names.values() if may(west, "ann", Action.CONSUME, f"default/{one}")]
+    assert readable == ["copy-other"]
