@@ -30,17 +30,28 @@ _EXPANDED_NODES_MAX = 10_000_000
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 # The first alternative skips an escaped backslash, which must not be taken to begin an escape.
 _SURROGATE_PAIR = re.compile(r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2})", re.IGNORECASE)
-_JSON_SCALAR = re.compile(r"true|false|-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+_JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+# PyYAML implements YAML 1.1, in which some of these are text.
+_YAML_1_2_NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?|0o[0-7]+")
+_BOOLEANS = ("true", "True", "TRUE", "false", "False", "FALSE")
+_RESOLVER: Any = yaml.resolver.Resolver()
 _TIME_UNITS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000}
 _SIZE_UNITS = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10}
 
 
 class Value:
-    """A node of the file. Its methods raise InvalidDefinitions, which names the line and path."""
+    """A node of the file. Its methods raise InvalidDefinitions, which names the line and path.
 
-    def __init__(self, node: Any, path: str) -> None:
+    All values of a file share one list of `warnings`.
+    """
+
+    def __init__(self, node: Any, path: str, warnings: list[str]) -> None:
         self._node = node
         self._path = path
+        self.warnings = warnings
+
+    def _child(self, node: Any, step: str = "") -> Value:
+        return Value(node, (self._path + step).removeprefix("."), self.warnings)
 
     @property
     def line(self) -> int:
@@ -85,7 +96,7 @@ class Value:
             return []
         if not isinstance(self._node, yaml.SequenceNode):
             raise self.error("must be a list")
-        return [Value(node, f"{self._path}[{at}]") for at, node in enumerate(self._node.value)]
+        return [self._child(node, f"[{at}]") for at, node in enumerate(self._node.value)]
 
     def one_or_more(self) -> list[Value]:
         return self.items() if isinstance(self._node, yaml.SequenceNode) else [self]
@@ -99,14 +110,14 @@ class Value:
         merged: dict[str, Value] = {}
         own: dict[str, Value] = {}
         for key, node in self._node.value:
-            name = Value(key, self._path).text()
+            name = self._child(key).text()
             if key.tag.endswith(":merge"):
-                for source in Value(node, self._path).one_or_more():
+                for source in self._child(node).one_or_more():
                     merged = source.entries() | merged
             elif name in own:
-                raise Value(key, self._path).error(f"{name} is given twice")
+                raise self._child(key).error(f"{name} is given twice")
             else:
-                own[name] = Value(node, f"{self._path}.{name}".removeprefix("."))
+                own[name] = self._child(node, f".{name}")
         return merged | own
 
     def plain(self) -> Any:
@@ -117,10 +128,23 @@ class Value:
             return [value.plain() for value in self.items()]
         if self.is_null:
             return None
-        is_unquoted = not self._node.style
-        if is_unquoted and _JSON_SCALAR.fullmatch(self.text()):
-            return json.loads(self.text())
-        return self.text()
+        text = self.text()
+        if not self._may_be_number_or_boolean():
+            return text
+        if text in _BOOLEANS or _JSON_NUMBER.fullmatch(text):
+            return json.loads(text.lower())
+        # `no`, `007` and `+49301234` are as likely to be meant as text.
+        advice = "quote it, or write true, false or a plain decimal number"
+        self.warnings.append(str(self.error(f"is read as text; {advice}")))
+        return text
+
+    def _may_be_number_or_boolean(self) -> bool:
+        """Returns whether YAML 1.1 or 1.2 gives the scalar one of these types."""
+        node = self._node
+        if node.tag.endswith((":bool", ":int", ":float")):
+            return True
+        has_own_tag = node.tag != _RESOLVER.resolve(yaml.ScalarNode, node.value, (True, False))
+        return not (node.style or has_own_tag) and bool(_YAML_1_2_NUMBER.fullmatch(node.value))
 
 
 class Fields:
@@ -227,7 +251,7 @@ def parse(data: bytes) -> Value:
         text = _SURROGATE_PAIR.sub(_unescaped_pair, text)
     try:
         _check_size(text)
-        roots = [Value(node, "") for node in yaml.compose_all(text, _LOADER)]
+        roots = [Value(node, "", []) for node in yaml.compose_all(text, _LOADER)]
     except yaml.MarkedYAMLError as error:
         raise _syntax_error(error, text) from None
     except yaml.reader.ReaderError as error:
@@ -285,7 +309,7 @@ def _check_size(text: str) -> None:
 
 def dump(document: Document) -> str:
     def represent_text(dumper: Any, value: str) -> Any:
-        style = "'" if _JSON_SCALAR.fullmatch(value) else None  # YAML would not quote 1e3.
+        style = "'" if _YAML_1_2_NUMBER.fullmatch(value) else None
         return dumper.represent_scalar("tag:yaml.org,2002:str", value, style)
 
     # Representers belong to a class, so a subclass keeps this one from affecting other code.

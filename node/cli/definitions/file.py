@@ -39,6 +39,7 @@ class Definitions:
         self._directory = directory
         self._errors: list[InvalidDefinitions] = []
         root = Fields(parse(data))
+        self.warnings = root.value.warnings
         listed = root.take("namespaces")
         self.namespaces = {_namespace(one) for one in listed.one_or_more()} if listed else set()
         # Without a list, the file covers the namespaces that its definitions use.

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.definitions import sections
+from node.cli.definitions.document import dump, parse
 from node.cli.definitions.file import Definitions
 from node.cli.definitions.source import DefinitionsSource
 from node.cli.framework.failures import CommandFailed
@@ -79,3 +80,32 @@ def test_a_damaged_limit_or_export_is_refused_at_its_place():
     }.items():
         with pytest.raises(CommandFailed, match=problem):
             DefinitionsSource(text.encode(), "file")
+
+
+@pytest.mark.parametrize(
+    ("spelling", "expected"),
+    [
+        *[(text, True) for text in ("true", "True", "TRUE", "!!bool 'true'")],
+        *[(text, False) for text in ("false", "False", "FALSE")],
+        *[("'True'", "True"), ("!!str true", "true"), ("!!str 5", "5"), ("tRue", "tRue")],
+        *[("-5", -5), ("!!int '5'", 5), ("1E3", 1000.0), ("Null", None), ("1.2.3", "1.2.3")],
+    ],
+)
+def test_an_argument_has_the_type_that_yaml_gives_it(spelling, expected):
+    root = parse(f"a: {spelling}".encode())
+    assert repr(root.plain()["a"]) == repr(expected)
+    assert root.warnings == []
+
+
+@pytest.mark.parametrize(
+    "text", ["yes", "NO", "Off", "007", "089", "+49", "0x1F", "0o17", "1_000", ".5", "1:30", ".inf"]
+)
+def test_an_ambiguous_argument_stays_text_with_a_warning_and_is_exported_in_quotes(text):
+    file = Definitions(
+        f"bindings:\n- source: a\n  queue: b\n  arguments:\n    c: {text}".encode(), Path()
+    )
+    (binding,) = map(sections.BINDINGS.write, file.of(sections.BINDINGS).values())
+    assert binding["arguments"] == {"c": text}
+    (warning,) = file.warnings
+    assert warning.startswith("line 5: bindings[0].arguments.c: is read as text")
+    assert Definitions(dump({"bindings": [binding]}).encode(), Path()).warnings == []
