@@ -10,7 +10,7 @@ from node.local_cluster import LocalCluster
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(400)  # It starts the command line ten times.
+@pytest.mark.timeout(400)  # It starts the command line many times.
 async def test_exit_codes_report_drift_and_a_missing_confirmation():
     async def quorumq(line, text=""):
         command = sys.executable, "-m", "node", "--server", cluster.servers, *line.split()
@@ -39,3 +39,9 @@ async def test_exit_codes_report_drift_and_a_missing_confirmation():
         assert (await quorumq(pruning, "queues: [{name: idle}]"))[0] == 2
         code, said = await quorumq(pruning, shorter)
         assert (code, "- queue idle" in said) == (0, True), said
+
+        replicated = "topics: [{name: t, replication_factor: 3}]"
+        rollout = "definitions apply - --during-rollout"
+        assert (await quorumq("definitions apply -", replicated))[0] == 4
+        assert (await quorumq(rollout, replicated))[0] == 1
+        assert (await quorumq(rollout, "queues: [{name: jobs, type: quorum}]"))[0] == 4

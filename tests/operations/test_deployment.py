@@ -293,6 +293,9 @@ async def test_the_chart_applies_a_definitions_file(tmp_path):
     assert b64decode(data) == file.read_bytes()
     pod = found["Job", "quorumq-definitions"]["spec"]["template"]
     (container,) = pod["spec"]["containers"]
+    (rule,) = found["Job", "quorumq-definitions"]["spec"]["podFailurePolicy"]["rules"]
+    assert rule["onExitCodes"]["values"] == [2, 4]
+    assert {"name": "QUORUMQ_DURING_ROLLOUT", "value": "true"} in container["env"]
     folder = container["volumeMounts"][0]["mountPath"]
     assert container["args"] == ["definitions", "apply", f"{folder}/{name}", "--prune"]
     assert [one["key"] for one in pod["spec"]["volumes"][1]["secret"]["items"]] == ["ca.pem"]

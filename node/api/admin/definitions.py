@@ -15,6 +15,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
+from node.store.metadata.former_queues import with_former_queue
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.kafka_configs import uses_append_time, with_kafka_configs
@@ -50,7 +51,10 @@ class TopicDefinitions:
                 )
                 assignment = tuple(n for nodes in placed for n in nodes)
                 command = replace(command, assignment=assignment, is_shared=False)
-            return replace(command, settings=_settings(command.settings, configs))
+            settings = command.settings
+            if request.former_queue.name:
+                settings = with_former_queue(settings, request.former_queue)
+            return replace(command, settings=_settings(settings, configs))
 
         create = pb.CreateTopicRequest(
             name=request.name, config=request.config, validate_only=request.validate_only

@@ -126,6 +126,8 @@ class ProvisioningApi:
             yield from forwarding_rights(self._catalog, namespace, declaration)
         else:
             yield Permission(Action.ADMIN, wanted.topic, wanted.subscription or None)
+        if wanted.former_queue.name and not request.id:  # The name selects the topic's policies.
+            yield Permission(Action.ADMIN, context.queue_key(wanted.former_queue.name, namespace))
         if delivery.dead_letter_topic:
             yield Permission(Action.PRODUCE, delivery.dead_letter_topic)
 
@@ -232,7 +234,10 @@ class ProvisioningApi:
             await self._admin.create_subscription(subscription, context)
         else:
             topic = own.DefineTopicRequest(
-                name=wanted.topic, config=wanted.storage, kafka_configs=_kafka_configs(wanted)
+                name=wanted.topic,
+                config=wanted.storage,
+                kafka_configs=_kafka_configs(wanted),
+                former_queue=wanted.former_queue if wanted.former_queue.name else None,
             )
             await self._admin.definitions.define_topic(topic, context)
 

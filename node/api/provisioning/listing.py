@@ -18,12 +18,15 @@ from node.api.auth import server_named
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.destinations.directory import DIRECT_SUFFIX
-from node.delivery.kafka_groups.offsets import GROUP_SETTINGS
+from node.delivery.kafka_groups.configs import group_settings
+from node.delivery.kafka_groups.offsets import is_automatic
+from node.delivery.kafka_groups.share_queues import queue_config
 from node.messaging.mqtt.mappings.service import OUTBOX_PREFIX
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.messaging.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import is_inert
+from node.store.metadata.former_queues import former_queue
 from node.store.metadata.listing import scan_topics
 from node.store.metadata.listing_pages import Page
 from node.store.metadata.mirrors.selection import selection_of
@@ -118,7 +121,7 @@ class ResourceListing:
             resource.delivery.MergeFrom(
                 admin.SubscriptionConfig(kind=admin.SubscriptionKind.Name(row.kind))
             )
-            own_role = _queue_role(queue) if queue else self._subscription_role(row)
+            own_role = _queue_role(queue) if queue else self._subscription_role(topic, row)
             resource.role = max(topic_resource.role, own_role)  # the more protected of the two
             yield resource
 
@@ -130,14 +133,17 @@ class ResourceListing:
         config.placement = admin.PLACEMENT_SHARED if topic.is_shared else admin.PLACEMENT_DEDICATED
         least_factor = topic_factor(self.catalog, topic)
         target_factor = pending_factor(topic) or topic.replication_factor
+        # A topic that is older than a policy can have more replicas than a new one would get.
+        exceeds_policy = 0 < least_factor < topic.replication_factor
+        is_default = target_factor in (REPLICATION_FACTOR, least_factor) and not exceeds_policy
         return pb.Resource(
             topic=topic.name,
             id=topic.topic_id,
             role=self._topic_role(topic),
             storage=config,
             kafka_configs=kafka_configs_of(topic.settings),
-            has_default_factor=topic.is_shared
-            or target_factor in (REPLICATION_FACTOR, least_factor),
+            former_queue=former_queue(topic.settings),
+            has_default_factor=topic.is_shared or is_default,
             least_factor=least_factor,
         )
 
@@ -152,15 +158,24 @@ class ResourceListing:
             return pb.RESOURCE_ROLE_SPARED
         return pb.RESOURCE_ROLE_UNSPECIFIED
 
-    def _subscription_role(self, row: Subscription) -> pb.ResourceRole:
+    def _subscription_role(self, topic: Topic, row: Subscription) -> pb.ResourceRole:
         config = admin.SubscriptionConfig.FromString(row.settings)
         if row.name == MAPPING_SUBSCRIPTION or config.HasField("declared"):
             return pb.RESOURCE_ROLE_RESERVED
-        if row.settings == GROUP_SETTINGS or stored_group(self.catalog, row.name) is not None:
+        if is_automatic(row) or self._is_made_by_share_group(topic, row):
             return pb.RESOURCE_ROLE_AUTOMATIC
-        if config.idle_expiry_ms or row.settings == _REDIS_GROUP_SETTINGS:
+        group = stored_group(self.catalog, row.name)
+        is_read_by_group = group is not None and topic.name in group.topics
+        if is_read_by_group or config.idle_expiry_ms or row.settings == _REDIS_GROUP_SETTINGS:
             return pb.RESOURCE_ROLE_SPARED
         return pb.RESOURCE_ROLE_UNSPECIFIED
+
+    def _is_made_by_share_group(self, topic: Topic, row: Subscription) -> bool:
+        """Returns whether a group of the subscription's name would create it just as it is."""
+        if stored_group(self.catalog, row.name) is None:
+            return False
+        config = queue_config(group_settings(self.catalog, row.name), topic.name)
+        return row.settings == stored(config)
 
     def _is_mirrored(self, request: pb.ListResourcesRequest) -> bool:
         """Returns whether an unpromoted mirror copies users or any of the requested namespaces."""

@@ -49,6 +49,8 @@ def check_resource(resource: Resource) -> None:
     level = topic_settings.FEATURE_LEVEL
     if wrong := topic_settings.violations(resource.storage, feature_level_max=level):
         raise bad_config(*wrong[0])
+    if resource.HasField("former_queue"):
+        escape(resource.former_queue.name)  # raises for an invalid name
     delivery = resource.delivery
     if not resource.queue:
         subscription_settings.refuse_declared_fields(delivery, pb.SubscriptionConfig())

@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 import click
 
-from node.cli.definitions.display import label, print_changes, print_losses
+from node.cli.definitions.display import label, omission_comments, print_changes, print_losses
 from node.cli.definitions.document import dump
 from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
@@ -35,14 +35,15 @@ def command() -> None:
 def export(only: tuple[str, ...]) -> None:
     """Print the definitions that the caller may see, as YAML or with -o json.
 
-    Passwords, their hashes and tokens are never included.
+    Passwords, their hashes and tokens are never included. YAML ends with a list of the omissions.
     """
     state = ClusterState(only)
     run(lambda client: state.load(client, with_access=True))
     if state.is_partial:
         failures.warn(f"the export has only what {state.caller.principal} may see")
     if current_output().form == "table":
-        print(dump(state.exported()), end="")
+        print(dump(state.exported()))
+        print(omission_comments(state.automatic), end="")
     else:
         indent = 2 if current_output().form == "json" else None
         print(json.dumps(state.exported(), indent=indent))
@@ -66,17 +67,36 @@ def diff(file: BinaryIO, prune: bool) -> int:
     "--confirm-empty",
     help="Confirm only the removal of what is empty. A message that arrives meanwhile is lost.",
 )
+@option.flag(
+    "--during-rollout",
+    envvar="QUORUMQ_DURING_ROLLOUT",
+    show_envvar=True,
+    help="Exit with code 1 instead of 4 if nodes that start or restart may end the refusal.",
+)
 @yes_option
-def apply(file: BinaryIO, prune: bool, confirm_empty: bool, yes: bool) -> None:
+def apply(
+    file: BinaryIO, prune: bool, confirm_empty: bool, during_rollout: bool, yes: bool
+) -> None:
     """Make the cluster match a file.
 
     FILE is YAML or JSON, or an export of RabbitMQ; - is standard input. All of it is checked before
     the first change. The command asks before it may delete messages, and can be repeated.
     """
     source = DefinitionsSource.read(file, prunes=prune)
-    trial = _compare(source)
-    trial.raise_problems("nothing was changed")
-    _confirm_losses(trial, yes=yes, confirms_empty=confirm_empty)
+    is_final = False
+    try:
+        trial = _compare(source)
+        is_final = trial.is_refused_for_good
+        trial.raise_problems("nothing was changed")
+        _confirm_losses(trial, yes=yes, confirms_empty=confirm_empty)
+        _make_changes(source, trial, yes=yes)
+    except failures.CommandFailed as failure:
+        if during_rollout and failure.exit_code == failures.REFUSED and not is_final:
+            failure.exit_code = failures.OTHER
+        raise
+
+
+def _make_changes(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> None:
     try:
         outcome = change(lambda client: source.apply(client, trial, allows_any_loss=yes))
     except failures.CommandFailed as failure:

@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any
 
 from node.cli.definitions import sections as s
@@ -17,11 +18,18 @@ from node.protocols.definitions.planner import Change, Item, Planner
 
 _SIGNS = {"created": "+", "updated": "~", "removed": "-"}
 _PROGRESS_INTERVAL_S = 2.0
+_NEVER_EXPORTED = "credentials, management tags, exclusive queues and the configs of Kafka groups"
 
 
 def label(item: Item) -> str:
     place = "" if item.namespace in ("", "default") else f" in {item.namespace}"
     return shown(f"{item.kind} {item.name}{place}")
+
+
+def omission_comments(omitted: Iterable[Item]) -> str:
+    """Returns the YAML comments with which an export ends."""
+    lines = [_NEVER_EXPORTED, *map(label, sorted(omitted))]
+    return "".join(f"# Omitted: {line}\n" for line in lines)
 
 
 class ProgressLines:

@@ -78,6 +78,7 @@ def optional(**parts: object) -> Document:
 def read_topic(fields: Fields) -> Resource:
     topic = Resource(topic=read_topic_name(fields, "name"), storage={})
     fields.fill(topic.storage)
+    fields.fill_from("former_queue", topic.former_queue)
     _read_kafka_configs(fields, topic)
     rules.check_resource(topic)
     return topic
@@ -85,6 +86,7 @@ def read_topic(fields: Fields) -> Resource:
 
 def write_topic(topic: Resource) -> Document:
     settings = _written_storage(topic, pb.TopicConfig(), pb.PLACEMENT_DEDICATED)
+    settings |= optional(former_queue=written(topic.former_queue))
     return named_topic(topic.topic, "name") | settings | _written_kafka_configs(topic)
 
 
@@ -173,7 +175,7 @@ def write_queue(queue: Resource) -> Document:
     if kind != "classic":
         document["type"] = kind
     if kind != "sqs":
-        document |= _written_config(config, kind)
+        document |= _written_config(config, kind, with_spellings=True)
     attributes, labels = (dict(sorted(one.items())) for one in sqs_queue.decoded(queue.sqs))
     policy = written(queue.delivery.policy, usual.delivery.policy)
     document |= optional(attributes=attributes, tags=labels, policy=policy)
@@ -234,11 +236,15 @@ def _read_config(fields: Fields, kind: str) -> QueueConfig:
         raise ValueError("give the type of the queue as `type`, not as an argument")
     config = amqp.queue_config(arguments | given, durable=True)
     config.message_groups = kind == "jms"
+    from_arguments = _implied_arguments(config)
     fields.fill(config, without=(*_IMPLIED, *_TYPE_DEFAULTS))
     check_config(config)
     # Now that all settings are known, see what an AMQP client would get by declaring them. That
     # decides the stored arguments, and which defaults of the queue type still apply.
-    as_declared = amqp.queue_config(given | _implied_arguments(config), durable=True)
+    # An argument keeps its spelling, such as `60m` for an hour, unless a setting overrides it.
+    implied = _implied_arguments(config)
+    spelled = {name: given[name] for name in given if implied.get(name) == from_arguments.get(name)}
+    as_declared = amqp.queue_config(given | implied | spelled, durable=True)
     config.arguments_json = as_declared.arguments_json
     for name in _TYPE_DEFAULTS:
         if not as_declared.HasField(name):
@@ -247,8 +253,11 @@ def _read_config(fields: Fields, kind: str) -> QueueConfig:
     return config
 
 
-def _written_config(config: QueueConfig, kind: str) -> Document:
-    """Writes settings under their own names, and as `arguments` only what no setting implies."""
+def _written_config(config: QueueConfig, kind: str, *, with_spellings: bool = False) -> Document:
+    """Writes settings under their own names, and as `arguments` only what no setting implies.
+
+    `with_spellings` adds the arguments that were declared in another form than the implied one.
+    """
     arguments = amqp.declared_arguments(config)
     implied = _implied_arguments(config)
     declared = amqp.queue_config(arguments, durable=True)
@@ -256,7 +265,9 @@ def _written_config(config: QueueConfig, kind: str) -> Document:
     for name in filter(declared.HasField, _TYPE_DEFAULTS):
         setattr(base, name, getattr(declared, name))
     other_arguments = {
-        name: value for name, value in sorted(arguments.items()) if name not in implied
+        name: value
+        for name, value in sorted(arguments.items())
+        if name not in implied or (with_spellings and value != implied[name])
     }
     return written(config, base, without=_IMPLIED) | optional(arguments=other_arguments)
 
@@ -322,6 +333,9 @@ def _apply_difference(target: Any, old: Any, new: Any) -> None:
 def with_stored_spelling(current: Resource, wanted: Resource) -> Resource:
     """Returns `wanted` with the parts of `current` that only spell the same thing differently."""
     result = deepcopy(wanted)
+    result.ClearField("former_queue")  # It applies only to a creation.
+    if current.HasField("former_queue"):
+        result.former_queue.CopyFrom(current.former_queue)
     if sqs_queue.decoded(current.sqs) == sqs_queue.decoded(wanted.sqs):
         result.sqs = current.sqs
     old = current.delivery.declared

@@ -28,7 +28,7 @@ from node.protocols.rabbitmq_import.definitions import (
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
-from quorumq import Client
+from quorumq import Client, QuorumqError
 
 LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
@@ -51,6 +51,12 @@ class Outcome:
         with_losses = {item for item, _ in self.planner.losses}
         dropped = (item for item, change in self.planner.changes if change.drops_storage)
         return [item for item in dropped if item not in with_losses]
+
+    @property
+    def is_refused_for_good(self) -> bool:
+        """Whether there are problems, and further or restarted nodes would solve none of them."""
+        errors = (error for _, error in self.planner.refusals)
+        return bool(self.problems) and not any(map(_depends_on_nodes, errors))
 
     def raise_problems(self, consequence: str) -> None:
         """Raises CommandFailed if anything was refused."""
@@ -131,7 +137,7 @@ class DefinitionsSource:
             return await self._import(client, file, planner)
         run = FileRun(client, file, planner, self._prunes, confirmed)
         await run.run()
-        outcome = Outcome(planner)
+        outcome = Outcome(planner, notes=[f"{self._name}: {text}" for text in file.warnings])
         refusals = planner.refusals + [
             (item, Conflict(f"By now the change {loss.text}."))
             for item, loss in planner.losses
@@ -173,6 +179,13 @@ class DefinitionsSource:
             else:
                 outcome.notes.append(text)
         return outcome
+
+
+def _depends_on_nodes(error: Exception) -> bool:
+    if not isinstance(error, QuorumqError):
+        return False
+    lacks_store = error.reason == "BAD_CONFIG" and "setting remote_store" in error.message
+    return lacks_store or error.reason == "NOT_ENOUGH_NODES"
 
 
 def _is_rabbitmq(data: bytes) -> bool:

@@ -25,6 +25,11 @@ def former_queue(topic_settings: bytes) -> FormerQueue | None:
     return stored.former_queue if stored.HasField("former_queue") else None
 
 
+def with_former_queue(topic_settings: bytes, former: FormerQueue) -> bytes:
+    # Concatenating protobuf messages merges their fields.
+    return topic_settings + StoredFormerQueue(former_queue=former).SerializeToString()
+
+
 def remember_queue(
     tables: TopicTables, topic: Topic, row: Subscription, stored: StoredObject
 ) -> None:
@@ -44,6 +49,5 @@ def remember_queue(
     former = FormerQueue(
         name=definition.name, is_stream=declared.stream, is_quorum=declared.shows_delivery_count
     )
-    # Concatenating protobuf messages merges their fields.
-    settings = topic.settings + StoredFormerQueue(former_queue=former).SerializeToString()
+    settings = with_former_queue(topic.settings, former)
     tables.put(replace(topic, settings=settings, settings_version=topic.settings_version + 1))

@@ -98,3 +98,20 @@ async def test_a_queue_in_rabbitmqs_format_is_declared_as_a_client_would(root):
     await root.apply("{topics: [{name: log}], subscriptions: [{name: work, topic: log}]}")
     await root.apply(file("log::work"))
     assert (await root.client.routing.get_queue("log::work")).topic == "default/log"
+
+
+@as_root
+async def test_a_refusal_is_final_unless_other_nodes_could_end_it(root):
+    await root.apply("{queues: [{name: jobs}], topics: [{name: t, partitions: 2}]}")
+    for text, is_final in {
+        "bindings: [{source: missing, queue: jobs}]": True,
+        "queues: [{name: jobs, type: quorum}]": True,
+        "topics: [{name: t, partitions: 1}]": True,
+        "topics: [{name: t, replication_factor: 3}]": False,
+        "queues: [{name: new, storage: {replication_factor: 3}}]": False,
+        "topics: [{name: new, local_retention_ms: 1h}]": False,
+        "policies: [{name: p, pattern: t, settings: {local_retention_ms: 1h}}]": False,
+    }.items():
+        trial = await root.compare(text)
+        assert trial.problems, text
+        assert trial.is_refused_for_good == is_final, trial.problems

@@ -22,12 +22,13 @@ metadata:
     helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
-  # It is repeated until the cluster is ready, but not if the file is invalid or needs a confirmation.
+  # It is repeated until the cluster is ready, but not if the file is invalid, needs a confirmation
+  # or conflicts with what exists.
   backoffLimit: 8
   podFailurePolicy:
     rules:
       - action: FailJob
-        onExitCodes: {operator: In, values: [2]}
+        onExitCodes: {operator: In, values: [2, 4]}
   template:
     metadata:
       # The Services and the disruption budget must not select this pod.
@@ -63,6 +64,7 @@ spec:
             {{- end }}
           env:
             - {name: QUORUMQ_SERVERS, value: "{{ include "quorumq.host" . }}:9400"}
+            - {name: QUORUMQ_DURING_ROLLOUT, value: "true"}
             {{- if .Values.tls.secretName }}
             - {name: QUORUMQ_CA_FILE, value: /etc/quorumq/tls/ca.pem}
             {{- else if .Values.auth.secretName }}
