@@ -72,6 +72,8 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
     position = _clamp_position(machine, command.position)
     pending = queue.pending_records(machine.stable_offset)
     with removals.removing(machine, queue, Cause.PURGE):
+        if command.letters_below and machine.machine_version >= features.OWED_LETTERS:
+            return c.QueueSought(position, queue.discard_dead_letters(command.letters_below))
         if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:

@@ -7,8 +7,6 @@ returns the command's reply, and the effects that the store must carry out.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-
 from cluster import features
 from node.partition import commands as c
 from node.partition.accounts.account import Cause
@@ -19,6 +17,7 @@ from node.partition.cleanup.compacted import (
 from node.partition.cleanup.holes import Hole
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.mirrors.table import Role
+from node.partition.offset_bits import SettledOffsets
 from node.partition.partition import Partition
 
 
@@ -50,8 +49,8 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     # The prefix stops at any dead letter that is pending or being redriven, and absorbs the holes
     # that it reaches.
     first_offset = min(command.first_offset, machine.stable_offset)
-    if dead_letter_offsets:
-        first_offset = min(first_offset, dead_letter_offsets[0])
+    letter_starts = (first for first, stop in dead_letter_offsets.ranges() if first < stop)
+    first_offset = min(first_offset, next(letter_starts, first_offset))
     first_offset = machine.redrives.needed_from(first_offset)
     first_offset = machine.holes.trim(max(first_offset, machine.first_offset))
     if first_offset > machine.first_offset:
@@ -95,7 +94,7 @@ def _cause_of(machine: Partition, command: c.Trim) -> Cause:
     return Cause.PURGE if departure and departure.cause is Cause.PURGE else Cause.REDRIVE
 
 
-def _may_cut_out(machine: Partition, hole: Hole, dead_letter_offsets: list[int]) -> bool:
+def _may_cut_out(machine: Partition, hole: Hole, dead_letter_offsets: SettledOffsets) -> bool:
     """Returns whether a hole has only stable records, spares the last one, and has no dead letter
     that is in transit."""
     first = hole.first_offset
@@ -104,7 +103,7 @@ def _may_cut_out(machine: Partition, hole: Hole, dead_letter_offsets: list[int])
         return False
     if end > machine.stable_offset or machine.redrives.needs(first, end):
         return False
-    return bisect_left(dead_letter_offsets, first) == bisect_left(dead_letter_offsets, end)
+    return not dead_letter_offsets.count(first, end)
 
 
 def _add_hole(machine: Partition, hole: Hole) -> bool:

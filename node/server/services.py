@@ -276,7 +276,13 @@ class Services:
             groups=lambda: self._publisher.groups.requests,
             window=self._window,
         )
-        exchanges = DeadLetterRouter(copies, lambda: self._routing, self._counters, self._events)
+        exchanges = DeadLetterRouter(
+            copies,
+            lambda: self._routing,
+            self._counters,
+            self._events,
+            lambda *names: self._recorder.extend_denies(*names),
+        )
         names_of = QueueDirectory(router.catalog).names_of
         self._dead_letters = MemoryLetters(router, exchanges, names_of, self._tasks, self._wall_ms)
         admit = partial(admit_share_letters, self._admission)

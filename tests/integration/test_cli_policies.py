@@ -93,3 +93,6 @@ async def test_the_queue_commands_show_an_ineffective_strategy_and_waiting_lette
     async with asyncio.timeout(30):
         while "waiting dead letters" not in (await run("queue list")).out.lower():
             pass
+    assert (await run("queue purge whole --dead-letters --yes")).out.split()[-1] == "1"
+    again = "subscription purge waiting/whole --dead-letters --yes"
+    assert (await quorumq(cluster, *again.split())).out.split()[-1] == "0"

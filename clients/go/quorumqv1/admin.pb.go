@@ -6261,14 +6261,15 @@ func (x *RecordToCancel) GetOffset() uint64 {
 }
 
 type CancelRecordsRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Topic          string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	Subscription   string                 `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
-	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
-	Records        []*RecordToCancel      `protobuf:"bytes,4,rep,name=records,proto3" json:"records,omitempty"`
-	DedupIds       []string               `protobuf:"bytes,5,rep,name=dedup_ids,json=dedupIds,proto3" json:"dedup_ids,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Topic              string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Subscription       string                 `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	SubscriptionId     *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
+	Records            []*RecordToCancel      `protobuf:"bytes,4,rep,name=records,proto3" json:"records,omitempty"`
+	DedupIds           []string               `protobuf:"bytes,5,rep,name=dedup_ids,json=dedupIds,proto3" json:"dedup_ids,omitempty"`
+	WaitingDeadLetters bool                   `protobuf:"varint,6,opt,name=waiting_dead_letters,json=waitingDeadLetters,proto3" json:"waiting_dead_letters,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *CancelRecordsRequest) Reset() {
@@ -6334,6 +6335,13 @@ func (x *CancelRecordsRequest) GetDedupIds() []string {
 		return x.DedupIds
 	}
 	return nil
+}
+
+func (x *CancelRecordsRequest) GetWaitingDeadLetters() bool {
+	if x != nil {
+		return x.WaitingDeadLetters
+	}
+	return false
 }
 
 type CancelResult struct {
@@ -6405,10 +6413,11 @@ func (x *CancelResult) GetOutcome() SettlementOutcome {
 }
 
 type CancelRecordsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Results       []*CancelResult        `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	Results              []*CancelResult        `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	DiscardedDeadLetters uint64                 `protobuf:"varint,2,opt,name=discarded_dead_letters,json=discardedDeadLetters,proto3" json:"discarded_dead_letters,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *CancelRecordsResponse) Reset() {
@@ -6446,6 +6455,13 @@ func (x *CancelRecordsResponse) GetResults() []*CancelResult {
 		return x.Results
 	}
 	return nil
+}
+
+func (x *CancelRecordsResponse) GetDiscardedDeadLetters() uint64 {
+	if x != nil {
+		return x.DiscardedDeadLetters
+	}
+	return 0
 }
 
 type RedriveRequest struct {
@@ -12411,13 +12427,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"F\n" +
 	"\x0eRecordToCancel\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\xe5\x01\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\x97\x02\n" +
 	"\x14CancelRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
 	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01\x124\n" +
 	"\arecords\x18\x04 \x03(\v2\x1a.quorumq.v1.RecordToCancelR\arecords\x12\x1b\n" +
-	"\tdedup_ids\x18\x05 \x03(\tR\bdedupIdsB\x12\n" +
+	"\tdedup_ids\x18\x05 \x03(\tR\bdedupIds\x120\n" +
+	"\x14waiting_dead_letters\x18\x06 \x01(\bR\x12waitingDeadLettersB\x12\n" +
 	"\x10_subscription_id\"\xbb\x01\n" +
 	"\fCancelResult\x12!\n" +
 	"\tpartition\x18\x01 \x01(\rH\x00R\tpartition\x88\x01\x01\x12\x1b\n" +
@@ -12426,9 +12443,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\aoutcome\x18\x04 \x01(\x0e2\x1d.quorumq.v1.SettlementOutcomeR\aoutcomeB\f\n" +
 	"\n" +
 	"_partitionB\t\n" +
-	"\a_offset\"K\n" +
+	"\a_offset\"\x81\x01\n" +
 	"\x15CancelRecordsResponse\x122\n" +
-	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.CancelResultR\aresults\"\xaf\x05\n" +
+	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.CancelResultR\aresults\x124\n" +
+	"\x16discarded_dead_letters\x18\x02 \x01(\x04R\x14discardedDeadLetters\"\xaf\x05\n" +
 	"\x0eRedriveRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12!\n" +
 	"\fsource_topic\x18\x02 \x01(\tR\vsourceTopic\x12/\n" +

@@ -520,6 +520,14 @@ class Admin(ServiceCalls):
         )
         return list((await self._call(methods.CANCEL_RECORDS, request)).results)
 
+    async def discard_waiting_dead_letters(self, topic: str, subscription: str) -> int:
+        """Discards the dead letters that wait in a queue subscription because a destination is
+        missing, full or unavailable. Returns their number."""
+        request = pb.CancelRecordsRequest(
+            topic=topic, subscription=subscription, waiting_dead_letters=True
+        )
+        return (await self._call(methods.CANCEL_RECORDS, request)).discarded_dead_letters
+
     async def list_leases(
         self,
         topic: str,

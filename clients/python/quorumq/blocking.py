@@ -125,6 +125,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     seek = waiting(Admin.seek)
     purge = waiting(Admin.purge)
     cancel_records = waiting(Admin.cancel_records)
+    discard_waiting_dead_letters = waiting(Admin.discard_waiting_dead_letters)
     list_leases = waiting(Admin.list_leases)
     release_leases = waiting(Admin.release_leases)
     list_sessions = waiting(Admin.list_sessions)

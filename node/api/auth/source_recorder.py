@@ -33,6 +33,8 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps, completed, slices
 from node.delivery.dead_letters.selection import decode_arguments
+from node.delivery.dead_letters.targets import address_of, subscription_id_of
+from node.messaging.routing.router import resource_of
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.denied_sources import ANY_SOURCE, MAPPING_SEPARATOR, merged_sources
 from node.store.metadata.objects import commands as o
@@ -96,9 +98,7 @@ class SourceRecorder:
         is_redrive = isinstance(command, c.StartOperation) and command.kind == OperationKind.REDRIVE
         if not (self._is_enabled() and (is_redrive or _may_remove_route(command))):
             return
-        if not await self._catch_up(deadline):
-            text = "this node is still recording which queues and topics the deny entries reach"
-            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
+        await self._require_caught_up(deadline)
         if isinstance(command, c.StartOperation):
             await self._record_redrive(command, deadline)
         elif isinstance(command, o.PutObject) and command.kind == MQTT_OUTBOUND_KIND:
@@ -119,6 +119,38 @@ class SourceRecorder:
         if is_deny and not await self._catch_up(deadline):
             text = "the deny entry is stored, but may not cover all that its resource feeds yet"
             raise RequestRefused("OUTCOME_UNKNOWN", text)
+
+    async def extend_denies(self, namespace: str, queue: str, destinations: list[str]) -> set[str]:
+        """Gives the denied sources of a queue to the destinations of its waiting dead letters.
+
+        Returns those that lack a source and have no topic to record it, such as exclusive queues.
+        Raises RequestRefused.
+        """
+        if not self._is_enabled():
+            return set()
+        deadline = Deadline(HOLD_S)
+        await self._require_caught_up(deadline)
+        rules = self._current_rules()
+        address = address_of(self._catalog, namespace, queue)
+        sources = completed(self._routed.denied_sources(rules, topic_place(address.topic)))
+        if subscription_id_of(self._catalog, namespace, queue):
+            alias = resource_of(namespace, queue)
+            reading = Permission(Action.CONSUME, address.topic, address.subscription, alias=alias)
+            sources.update(rules.sources_of(reading))
+        exposed = set[str]()
+        topic_ids = []
+        pace = WorkPace()
+        for name in destinations if sources else ():
+            present = await pace.run(self._routed.denied_sources(rules, topic_place(name)))
+            if sources <= present or ANY_SOURCE in present:
+                continue
+            if (topic := self._catalog.topic_by_name(name)) is None:
+                exposed.add(name)
+            else:
+                topic_ids.append(topic.topic_id)
+        for batch in slices(topic_ids, _TOPICS_PER_COMMAND):
+            await self._add(batch, merged_sources((), sources), deadline)
+        return exposed
 
     async def run(self) -> None:
         self.catalog_changed()
@@ -142,6 +174,11 @@ class SourceRecorder:
     def _has_work(self) -> bool:
         forwards = forwards_of(self._catalog)
         return self._is_enabled() and (forwards.has_work or bool(forwards.unrecorded))
+
+    async def _require_caught_up(self, deadline: Deadline) -> None:
+        if not await self._catch_up(deadline):
+            text = "this node is still recording which queues and topics the deny entries reach"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
 
     async def _catch_up(self, deadline: Deadline) -> bool:
         """Returns whether all that this node's catalog implies was recorded in time."""

@@ -242,7 +242,8 @@ def _removed(response: object) -> int | None:
         case admin_pb2.DeleteRecordsResponse():
             return response.deleted_records
         case admin_pb2.CancelRecordsResponse():
-            return sum(one.outcome == SETTLEMENT_OUTCOME_SETTLED for one in response.results)
+            cancelled = sum(one.outcome == SETTLEMENT_OUTCOME_SETTLED for one in response.results)
+            return cancelled + response.discarded_dead_letters
     return None
 
 

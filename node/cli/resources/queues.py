@@ -272,14 +272,27 @@ def describe(name: str, namespace: str) -> None:
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
 @_force_option
+@option.flag("--dead-letters", help="Discard only the dead letters that wait for a destination.")
 @yes_option
-def purge(name: str, yes: bool, **given: Any) -> None:
+def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
     """Discard the ready messages of a queue. Unacknowledged ones stay."""
+    if dead_letters:
+        confirm(yes, "purging a queue", f"Discard the waiting dead letters of queue {name}?")
+        purged = change(lambda client: _discard_dead_letters(client, name, given["namespace"]))
+        current_output().one({"purged_messages": purged})
+        return
     confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
 
     with _suggesting_force():
         purged = change(lambda client: client.routing.purge_queue(name, **given))
     current_output().one({"purged_messages": purged})
+
+
+async def _discard_dead_letters(client: Client, name: str, namespace: str) -> int:
+    queue = await client.routing.get_queue(name, namespace=namespace)
+    if not queue.subscription:
+        raise click.UsageError("--dead-letters does not apply to exclusive queues or streams")
+    return await client.admin.discard_waiting_dead_letters(queue.topic, queue.subscription)
 
 
 @command.command("delete")

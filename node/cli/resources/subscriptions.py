@@ -235,13 +235,24 @@ def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...
 @queue_or_subscription_arguments
 @only_partitions
 @option.flag("--keep-sessions", help="Keep the consumers of a queue connected.")
+@option.flag("--dead-letters", help="Discard only the dead letters that wait for a destination.")
 @yes_option
-def purge(topic: str, subscription: str, yes: bool, **given: Any) -> None:
+def purge(topic: str, subscription: str, yes: bool, dead_letters: bool, **given: Any) -> None:
     """Mark all stored records as settled.
 
     The records remain in the topic for other subscriptions and readers. Consumers lose their
     leases and, unless --keep-sessions is given, their sessions.
     """
+    if dead_letters:
+        if given["partitions"]:
+            raise click.UsageError("--dead-letters applies to all partitions")
+        question = f"Discard the waiting dead letters of {subscription} in {topic}?"
+        confirm(yes, "purging a subscription", question)
+        count = change(
+            lambda client: client.admin.discard_waiting_dead_letters(topic, subscription)
+        )
+        current_output().one({"purged_records": count})
+        return
     confirm(
         yes, "purging a subscription", f"Skip all that {subscription} has not settled of {topic}?"
     )

@@ -14,7 +14,7 @@ such as exclusive queues, get them *published* like a client's messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from cluster import features
@@ -37,16 +37,27 @@ _FINAL_REASONS = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MAL
 @dataclass(eq=False)
 class DeadLetterRouter:
     """Routes the dead letters of all queues of a node. `exchanges` is a function, because routing
-    is built after this object."""
+    is built after this object. `extend_denies` is that of the SourceRecorder."""
 
     copies: PartitionCopies
     exchanges: Callable[[], Exchanges]
     counters: NodeCounters
     events: EventLog
+    extend_denies: Callable[[str, str, list[str]], Awaitable[set[str]]]
+
+    async def resolve(self, plan: RoutePlan, former_sources: Mapping[str, int]) -> None:
+        """Resolves a new plan. `former_sources` has the letters of each queue that may have
+        lost this route, so that its deny entries do not follow it. Raises RequestRefused."""
+        await plan.resolve(self.exchanges())
+        for source, bits in former_sources.items():
+            names = {key: one.queue.resource for key, one in plan.destinations.items() if one.queue}
+            exposed = await self.extend_denies(plan.namespace, source, list(names.values()))
+            for key, name in names.items():
+                if name in exposed:
+                    plan.destinations[key].bits &= ~bits
 
     async def route(self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit) -> Outcome:
-        """Makes one attempt with a new plan. Raises RequestRefused if it cannot be resolved."""
-        await plan.resolve(self.exchanges())
+        """Makes one attempt with a resolved plan. Raises RequestRefused."""
         overflowing = await self.copies.store_all(plan, origin, transit)
         for key, bits in overflowing.items():
             full = RequestRefused("QUOTA", "the queue has reached its maximum length")
@@ -151,12 +162,13 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
     waiting ones go."""
     waiting = 0
     obstacle = None
+    transit.forget_routes(plan.bits)
     for key, destination in plan.destinations.items():
         if bits := transit.unanswered(key, destination.bits):
             waiting |= bits
             transit.routes[key] = transit.routes.get(key, 0) | bits
             obstacle = obstacle or transit.obstacles.get(key)
-    unroutable = plan.bits & ~plan.routed & ~transit.kept
+    unroutable = (plan.bits & ~plan.routed) | plan.off_route
     if plan.is_at_least_once and unroutable:
         waiting |= unroutable
         transit.unroutable |= unroutable
@@ -172,7 +184,9 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
 
 
 def _no_route(plan: RoutePlan) -> RequestRefused:
-    if plan.exchange == DEFAULT_EXCHANGE:
+    if plan.off_route & plan.routed:
+        text = "a queue that has yet to store them was deleted, or has lost its exchange"
+    elif plan.exchange == DEFAULT_EXCHANGE:
         text = "the default exchange has no queue for them"
     elif plan.catalog.exchange(plan.namespace, plan.exchange) is None:
         text = f"exchange {plan.exchange!r} does not exist"

@@ -48,6 +48,8 @@ class _PendingLetter(NamedTuple):
     letter: RoutedLetter
     size: int
     on_end: Callable[[bool], None] | None
+    queue: str
+    catalog_version: int  # at which the queue had this route
 
 
 @dataclass(eq=False)
@@ -102,7 +104,7 @@ class MemoryLetters:
             size = len(data) + _RECORD_OVERHEAD_BYTES
             self._pending_bytes += size
             letter = dead_letter(Record.FromString(data), queue, reason, origin, route.routing_key)
-            pending.append(_PendingLetter(letter, size, on_end))
+            pending.append(_PendingLetter(letter, size, on_end, queue, self.router.catalog.version))
 
     def _report_excess(self, namespace: str, queue: str, count: int) -> None:
         catalog = self.router.catalog
@@ -204,7 +206,13 @@ class MemoryLetters:
         plan = RoutePlan(catalog, namespace, route.exchange, letters, version)
         plan.uses_publisher = version < features.ROUTED_LETTERS
         transit.obstacles.clear()
+        former_sources: dict[str, int] = {}
+        if route.exchange or route.routing_key:  # Denies follow no route that leads to all queues.
+            for place, entry in batch.items():
+                if entry.catalog_version != catalog.version:
+                    former_sources[entry.queue] = former_sources.get(entry.queue, 0) | 1 << place
         try:
+            await self.exchanges.resolve(plan, former_sources)
             return await self.exchanges.route(plan, origin, transit)
         except RequestRefused as refused:
             return Outcome(obstacle=refused)

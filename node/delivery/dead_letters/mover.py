@@ -6,16 +6,17 @@ remembers the numbers of each source, so any leader can continue and a repeat is
 
 Each *pass* begins with the oldest letter. It goes on past routed letters that must wait, and takes
 up new ones until the next pass is due. A later pass offers each destination a single letter first,
-and reads the others only if that one is stored or the catalog has changed.
+and reads the others only if that one is stored or the routes may have changed.
 
-In sets of letters, such as those of an Outcome, bit n stands for the oldest letter's number plus n.
+In sets of letters, such as those of an Outcome, bit n stands for the number of the oldest letter of
+their series (letter_series.py) plus n.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 
@@ -31,17 +32,18 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
 from node.delivery.dead_letters.conversion import due_message, routed_letter, topic_records
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
-from node.delivery.dead_letters.letters import numbered_by, retry_after_s
+from node.delivery.dead_letters.letters import BATCH_RECORDS, numbered_by, retry_after_s
+from node.delivery.dead_letters.owed import OwedCopies
 from node.delivery.dead_letters.reading import GivenUp, next_batch
 from node.delivery.dead_letters.routes import Destination, RoutedLetter, RoutePlan
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
-from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
+from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE, RouteDigest, digest_of
 from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit, wait_reason
 from node.delivery.kafka_groups.configs import group_settings
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
-from node.partition.offset_bits import run_bits
-from node.partition.queues.rows import DeadLetters, numbered_offsets
+from node.partition.offset_bits import first_bit, run_bits
+from node.partition.queues.rows import DeadLetters
 from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
 from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
@@ -58,11 +60,12 @@ from quorumq.v1.queues_pb2 import DeathOrigin
 
 logger = logging.getLogger(__name__)
 
-# A pass ends when this many letters wait, which bounds the cost of a retry.
-WAITING_MAX = 1_000
-# It also ends this far behind the oldest letter, because destinations keep a bit for each number.
-OVERTAKING_MAX = 100_000
+# A series ends this far behind its oldest letter, because destinations keep a bit for each number.
+SERIES_LETTERS_MAX = 100_000
+SERIES_MAX = 100
 
+# Waiting letters are routed again after any change of the catalog, but only at this average rate.
+_REROUTED_PER_S = 100
 _RETRIED_GROWTH = 8  # Each batch of letters that have waited is this many times the previous one.
 _DEATH_US = 25  # to add a death to a record
 _DEATHS_PER_STEP = 50
@@ -100,7 +103,6 @@ class _Pass:
     """Tracks one pass. It has dealt with all letters below `next_number`."""
 
     next_number: int = 0
-    waiting_letters: int = 0
     retried_max: int = 1  # letters in the next batch of those that have waited
     wait_reason: str = ""
     has_ended: bool = False
@@ -115,20 +117,26 @@ class _QueueMover:
         self._leader = leader
         self._letters = leader.queue.dead_letters
         self._fetcher = Fetcher()
-        self._transit = Transit()
+        self._transits: dict[int, Transit] = {}  # by the first number of their series
+        self._transit = Transit()  # of the present batch; all have the same `obstacles`
+        # The route and the catalog's version when the transits last forgot their routes.
+        self._routed_with: object = None
+        self._routed_version = 0
+        self._rerouting = Deadline(0)
+        self._digests: dict[tuple[int, LetterRoute], RouteDigest] = {}  # only the latest
         self._pass = _Pass()
 
     async def run(self) -> None:
         progress = self._leader.dead_letters
         failures = 0
-        catalog_version = 0
         while self._letters and not self._leader.has_ended:
             oldest = self._letters.first_number
             self._pass = _Pass()
             self._transit.obstacles.clear()
-            if catalog_version != self._catalog.version:
-                catalog_version = self._catalog.version
-                self._transit.forget_routes()
+            if self._letters.wait_reason:
+                self._review_routes()
+            else:
+                self._transits.clear()
             await self._move_present()
             progress.note_wait(self._pass.wait_reason)
             if self._letters.first_number > oldest:
@@ -137,6 +145,29 @@ class _QueueMover:
                 failures += 1
                 await self._move_arrivals(Deadline(retry_after_s(failures)))
         progress.note_wait("")
+
+    def _review_routes(self) -> None:
+        """Has the next pass read the waiting letters again if they may have other destinations."""
+        in_use = {series.first_number for series in self._letters.occupied_series()}
+        self._transits = {key: one for key, one in self._transits.items() if key in in_use}
+        if self._routed_version == self._catalog.version:
+            return
+        route = self._leader.dead_letters.route_of(self._letters.first_number) or ACTIVEMQ_ROUTE
+        machine_version = self._catalog.counters.machine_version
+        routed_with = machine_version, self._leader.settings(), self._digest(route)
+        if routed_with != self._routed_with or not self._rerouting.left_s():
+            self._routed_with = routed_with
+            self._routed_version = self._catalog.version
+            self._rerouting = Deadline(self._letters.records / _REROUTED_PER_S)
+            for transit in self._transits.values():
+                transit.forget_routes()
+
+    def _digest(self, route: LetterRoute) -> RouteDigest:
+        key = self._catalog.version, route
+        if key not in self._digests:
+            namespace, _ = self._node.names_of(self._leader.queue.subscription_id) or ("", "")
+            self._digests = {key: digest_of(self._catalog, namespace, route)}
+        return self._digests[key]
 
     async def _move_arrivals(self, retry: Deadline) -> None:
         """Continues the pass with new letters, until the next pass is due at `retry`."""
@@ -170,8 +201,9 @@ class _QueueMover:
     async def _upgrade_machine(self) -> None:
         """A new partition lags behind the cluster's version, and a shared one until it is asked."""
         leader = self._leader
-        version = features.DEAD_LETTER_OUTCOMES
-        if leader.queue.context.machine_version < version <= self._catalog.counters.machine_version:
+        version = min(features.OWED_LETTERS, self._catalog.counters.machine_version)
+        is_useful = version >= features.DEAD_LETTER_OUTCOMES
+        if is_useful and leader.queue.context.machine_version < version:
             await self._node.router.ensure_machine_version(leader.local, version)
             leader.wake()  # Its next turn records the route.
 
@@ -184,35 +216,41 @@ class _QueueMover:
             names = self._leader.local.group_id, self._leader.queue.subscription_id
             logger.warning("group %d: dead letters of subscription %s wait: %s", *names, error)
         self._pass.wait_reason = self._pass.wait_reason or reason
+        self._leader.dead_letters.note_wait(self._pass.wait_reason)
 
     async def _move_batch(self) -> None:
         """Moves the next letters that have the same target. Raises RequestRefused."""
-        oldest = self._letters.first_number
-        self._transit.forget_below(oldest)
+        first = self._letters.number_from(self._pass.next_number)
+        if first == self._letters.next_number:
+            self._pass.next_number = first
+            return
+        numbers = self._enter_series(first)
+        oldest = self._transit.first_number
         blocked, movable = self._transit.split_waiting()
-        if blocked and self._skip(oldest, blocked):
+        if (blocked >> (first - oldest)) & 1:
+            self._skip(first - oldest, blocked)
             return
-        if (row := next(self._rows(), None)) is None:
-            self._pass.next_number = self._letters.next_number
-            return
-        first = max(row.first_number, self._pass.next_number)
+        _, row = next(self._letters.rows_from(first))
         route = self._route_of(row)
         topic_name = self._leader.settings().dead_letter_topic if route is None else ""
         # A dead-letter topic takes a number for a repeat once it has stored a higher one.
-        if first >= oldest + (1 if topic_name else OVERTAKING_MAX):
+        if topic_name and first > self._letters.first_number:
             self._pass.has_ended = True
             return
-        rows = takewhile(lambda other: self._route_of(other) == route, self._rows())
+        if not numbers:
+            await self._begin_series(first)
+            return
+        later_rows = (row for _, row in self._letters.rows_from(first))
+        rows = takewhile(lambda other: self._route_of(other) == route, later_rows)
         if route is None and not topic_name:
-            outcome = self._discard(rows, range(first, first + DEAD_LETTERS_MAX))
+            outcome = self._discard(rows, numbers[:DEAD_LETTERS_MAX])
         else:
             source = self._active_source()
             count_max = None
             has_waited = (movable >> (first - oldest)) & 1
             if has_waited:
                 count_max = self._pass.retried_max
-                self._pass.retried_max = min(count_max * _RETRIED_GROWTH, WAITING_MAX)
-            numbers = range(first, oldest + OVERTAKING_MAX)
+                self._pass.retried_max = min(count_max * _RETRIED_GROWTH, BATCH_RECORDS)
             batch = next_batch(self._leader.local, rows, numbers, count_max)
             if not batch:
                 self._pass.has_ended = True
@@ -221,22 +259,35 @@ class _QueueMover:
             if outcome.waiting:  # No write paces the reading of these letters.
                 read_bytes = sum(len(one.data) for one in batch)
                 await self._node.exchanges.copies.spend(read_bytes // BYTES_PER_US)
-        await self._record(oldest, outcome)
+        await self._record(outcome)
 
-    def _skip(self, oldest: int, blocked: int) -> bool:
-        """Passes the next letters if they are among the `blocked`. Returns whether any was."""
-        numbers = (number for row in self._rows() for number, _ in numbered_offsets(row))
-        places = (number - oldest for number in numbers if number >= self._pass.next_number)
-        skipped = sum(1 << place for place in takewhile(lambda at: blocked >> at & 1, places))
-        if skipped:
-            is_unroutable = skipped & self._transit.unroutable
-            obstacle = self._transit.no_route if is_unroutable else None
-            self._advance(oldest, Outcome(waiting=skipped, obstacle=obstacle))
-        return bool(skipped)
+    def _enter_series(self, first: int) -> range:
+        """Selects the Transit of a letter. Returns the numbers from it on that its series takes."""
+        start = self._letters.series_of(first).first_number
+        oldest = self._letters.number_from(start)
+        if start not in self._transits:
+            self._transits[start] = Transit(obstacles=self._transit.obstacles)
+        self._transit = self._transits[start]
+        self._transit.forget_below(oldest)
+        later_starts = [
+            one.first_number for one in self._letters.series if one.first_number > first
+        ]
+        return range(first, min([oldest + SERIES_LETTERS_MAX, *later_starts]))
 
-    def _rows(self) -> Iterator[DeadLetters]:
-        """Yields the rows of dead letters that the pass has not finished."""
-        return (row for row in self._letters.values() if row.end_number > self._pass.next_number)
+    async def _begin_series(self, first: int) -> None:
+        is_enabled = self._leader.queue.context.machine_version >= features.OWED_LETTERS
+        if is_enabled and len(self._letters.occupied_series()) < SERIES_MAX:
+            await self._leader.dead_letters.begin_series(first)
+        else:
+            self._pass.has_ended = True
+
+    def _skip(self, place: int, blocked: int) -> None:
+        """Passes the `blocked` letters from this place on, up to the first one that may move."""
+        count = first_bit(~(blocked | self._transit.gone) >> place)
+        skipped = blocked & run_bits(place, count)
+        is_unroutable = skipped & self._transit.unroutable
+        obstacle = self._transit.no_route if is_unroutable else None
+        self._advance(Outcome(waiting=skipped, obstacle=obstacle))
 
     def _route_of(self, row: DeadLetters) -> LetterRoute | None:
         route = self._leader.dead_letters.route_of(row.first_number)
@@ -245,21 +296,24 @@ class _QueueMover:
             return ACTIVEMQ_ROUTE
         return route
 
-    async def _record(self, oldest: int, outcome: Outcome) -> None:
-        self._advance(oldest, outcome)
+    async def _record(self, outcome: Outcome) -> None:
+        oldest = self._transit.first_number
+        begin = max(oldest, self._pass.next_number)
+        self._advance(outcome)
         if ended := outcome.kept | outcome.dropped:
             await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
+        passed = run_bits(begin - oldest, self._pass.next_number - begin)
+        self._transit.gone |= passed & ~outcome.waiting
 
-    def _advance(self, oldest: int, outcome: Outcome) -> None:
+    def _advance(self, outcome: Outcome) -> None:
         """Moves the pass beyond the letters of an outcome."""
         passed = outcome.kept | outcome.dropped | outcome.waiting
-        self._pass.next_number = oldest + passed.bit_length()
+        self._pass.next_number = self._transit.first_number + passed.bit_length()
         if outcome.obstacle is not None:
             self._note_wait(wait_reason(outcome.obstacle), outcome.obstacle)
         if outcome.waiting:
-            self._pass.waiting_letters += outcome.waiting.bit_count()
-            version = self._leader.queue.context.machine_version
-            if self._pass.waiting_letters >= WAITING_MAX or version < features.DEAD_LETTER_OUTCOMES:
+            self._leader.dead_letters.note_attempted(self._pass.next_number)
+            if self._leader.queue.context.machine_version < features.DEAD_LETTER_OUTCOMES:
                 self._pass.has_ended = True
 
     def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
@@ -269,17 +323,20 @@ class _QueueMover:
         )
         count = min(end, numbers.stop) - numbers.start
         self._node.counters.plain_dead_letters += min(count, self._letters.records)
-        return Outcome(dropped=run_bits(numbers.start - self._letters.first_number, count))
+        return Outcome(dropped=run_bits(numbers.start - self._transit.first_number, count))
 
     async def _send(
         self, source: Topic, batch: list[GivenUp], target: LetterRoute | str
     ) -> Outcome:
         leader = self._leader
+        source_id = numbered_by(self._node.router, leader.local, source)
+        if slot := self._letters.series_of(batch[0].number).slot:
+            source_id += f" slot {slot}"
         origin = DeadLetterOrigin(
-            numbered_by(self._node.router, leader.local, source),
+            source_id,
             leader.local.partition,
             leader.queue.subscription_id,
-            self._letters.first_number,
+            self._transit.first_number,
         )
         if (served := held_for(self._catalog, source.name)) is not None:
             return await self._to_served_topic(served, origin, batch)
@@ -351,7 +408,7 @@ class _QueueMover:
         settings = self._leader.settings()
         machine = self._leader.local.store.machine
         # Letters from before an upgrade are deduplicated by id instead of by number, and go first.
-        unnumbered_end = origin.number + machine.origins.unnumbered(
+        unnumbered_end = self._letters.first_number + machine.origins.unnumbered(
             machine.machine_version, self._leader.queue
         )
         unnumbered = [one for one in batch if one.number < unnumbered_end]
@@ -370,7 +427,23 @@ class _QueueMover:
         plan = RoutePlan(self._catalog, namespace, route.exchange, letters, machine.machine_version)
         plan.is_at_least_once = settings.is_at_least_once(machine.machine_version)
         plan.uses_publisher = bool(unnumbered)
+        former_sources = {queue: sum(1 << place for place in letters)} if route.end_number else {}
+        await self._node.exchanges.resolve(plan, former_sources)
+        if plan.is_at_least_once and plan.machine_version >= features.OWED_LETTERS:
+            return await self._route_at_least_once(plan, route, origin)
         return await self._node.exchanges.route(plan, origin, self._transit)
+
+    async def _route_at_least_once(
+        self, plan: RoutePlan, route: LetterRoute, origin: DeadLetterOrigin
+    ) -> Outcome:
+        """Makes an attempt, and logs the destinations of the letters that must wait."""
+        recorded = self._letters.series_of(origin.number).copies_from(origin.number)
+        owed = OwedCopies(plan, recorded, lambda: self._digest(route).exchanges)
+        plan.off_route = owed.off_route
+        outcome = await self._node.exchanges.route(plan, origin, self._transit)
+        if copies := owed.changes(self._transit, outcome.waiting):
+            await self._leader.dead_letters.record_copies(origin.number, copies)
+        return outcome
 
     async def _converted(
         self,

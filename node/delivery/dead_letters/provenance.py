@@ -84,7 +84,7 @@ def _latest_header_set(record: Record) -> tuple[dict[str, bytes], list[bytes]]:
 
 
 def _source_topic_id(origin_id: str) -> str:
-    """Removes the suffix that `numbered_by` adds after a forced recovery."""
+    """Removes any suffix, such as the one that `numbered_by` adds after a forced recovery."""
     return origin_id.partition(" ")[0]
 
 

@@ -54,9 +54,7 @@ def _stored_records(
     base_offset = 0
     bodies: Sequence[bytes] = ()
     for row in rows:
-        for number, offset in numbered_offsets(row):
-            if number < numbers.start:
-                continue
+        for number, offset in numbered_offsets(row, numbers.start):
             if number >= numbers.stop:
                 return
             # Records that expired together may lie in several batches.

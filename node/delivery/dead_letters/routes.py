@@ -117,6 +117,7 @@ class RoutePlan:
     bits: int = 0  # all letters
     routed: int = 0  # those that reach any queue, even one whose filter excludes them
     retried: int = 0  # those that go only to delay queues
+    off_route: int = 0  # those that wait for a queue which has left their route (owed.py)
 
     async def resolve(self, exchanges: Exchanges) -> None:
         """Fills in the destinations. Raises RequestRefused."""

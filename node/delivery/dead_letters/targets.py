@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -13,7 +14,12 @@ from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.topics import alternates_of
-from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
+from node.store.metadata.routing.model import (
+    DEFAULT_EXCHANGE,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
 from node.store.metadata.subscription_names import named_subscription
 from node.store.metadata.topics.growth import grown_slot_map
 from node.store.metadata.topics.model import (
@@ -66,6 +72,57 @@ def _address_of_key(catalog: TopicCatalog, key: str) -> QueueAddress:
     if row is None or topic is None:
         return QueueAddress(key, _OWN_SUBSCRIPTION)
     return QueueAddress(topic.name, row.name)
+
+
+def subscription_id_of(catalog: TopicCatalog, namespace: str, queue: str) -> str:
+    """Returns the id of a replicated queue, which is empty if there is none with this name."""
+    address = address_of(catalog, namespace, queue)
+    topic = catalog.topic_by_name(address.topic)
+    row = catalog.subscription_by_name(topic.number, address.subscription) if topic else None
+    return "" if row is None else row.subscription_id
+
+
+class RouteDigest(NamedTuple):
+    """Tells whether the exchanges of a route, or their bindings, have changed. Only `exchanges` is
+    the same in every process."""
+
+    exchanges: str
+    bindings: int
+
+
+def digest_of(catalog: TopicCatalog, namespace: str, route: LetterRoute) -> RouteDigest:
+    if route.exchange == DEFAULT_EXCHANGE:
+        return RouteDigest(
+            "", hash(subscription_id_of(catalog, namespace, route.routing_key or ""))
+        )
+    exchanges = []
+    bindings_hash = 0
+    for name, exchange, bindings in _exchanges_behind(catalog, namespace, route.exchange, None):
+        if exchange is not None:
+            exchanges.append(f"{exchange.number} {name}")
+            bindings_hash = hash((bindings_hash, *(one.number for one in bindings)))
+    checksum = zlib.crc32("\n".join(sorted(exchanges)).encode())
+    return RouteDigest(f"{checksum:x}", bindings_hash)
+
+
+def _exchanges_behind(
+    catalog: TopicCatalog, namespace: str, first: str, key: str | None
+) -> Iterator[tuple[str, StoredExchange | None, list[StoredBinding]]]:
+    """Yields each exchange that a message to `first` might pass, and the bindings it might take."""
+    names = [first]
+    seen = {first}
+    for name in names:  # The list grows.
+        if (exchange := catalog.exchange(namespace, name)) is None:
+            yield name, None, []
+            continue
+        bindings = list(catalog.bindings_from(namespace, name).values())
+        if key is not None and exchange.kind is ExchangeKind.DIRECT:
+            bindings = [one for one in bindings if one.routing_key == key]
+        yield name, exchange, bindings
+        following = alternates_of(catalog, exchange)
+        following += [one.destination for one in bindings if not one.queue_key]
+        names += [one for one in dict.fromkeys(following) if one not in seen]
+        seen.update(following)
 
 
 def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
@@ -124,24 +181,10 @@ class TargetFinder:
         """
         catalog = self._catalog
         queues = list[QueueAddress]()
-        names = [first]
-        seen = {first}
-        for name in names:  # The list grows.
+        for name, _, bindings in _exchanges_behind(catalog, namespace, first, key):
             if name == DEFAULT_EXCHANGE and key:
                 queues.append(address_of(catalog, namespace, key))
-            if (exchange := catalog.exchange(namespace, name)) is None:
-                continue
-            following = alternates_of(catalog, exchange)
-            is_exact = key is not None and exchange.kind is ExchangeKind.DIRECT
-            for binding in catalog.bindings_from(namespace, name).values():
-                if is_exact and binding.routing_key != key:
-                    continue
-                if binding.queue_key:
-                    queues.append(_address_of_key(catalog, binding.queue_key))
-                else:
-                    following.append(binding.destination)
-            names += [one for one in dict.fromkeys(following) if one not in seen]
-            seen.update(following)
+            queues += [_address_of_key(catalog, one.queue_key) for one in bindings if one.queue_key]
         return queues
 
 

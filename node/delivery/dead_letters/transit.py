@@ -1,6 +1,6 @@
 """Remembers what the destinations have done with dead letters that are still in their queue.
 
-A letter's *place* is its number less that of the oldest letter of its source. In all `bits`, bit n
+A letter's *place* is its number less that of the oldest letter of its series. In all `bits`, bit n
 stands for the letter at place n.
 """
 
@@ -32,18 +32,19 @@ class Outcome(NamedTuple):
 
 @dataclass(slots=True)
 class Transit:
-    """The state of one source's dead letters across attempts, which keeps a destination from being
+    """The state of one series of dead letters across attempts, which keeps a destination from being
     asked twice. It is not replicated, since a partition also recognizes a repeat by its number."""
 
     first_number: int = 0  # of the letter at place 0
     kept: int = 0  # the letters that some destination has stored
+    gone: int = 0  # letters that are known to have left their queue
     # The letters that each destination has stored, or refused for good.
     answered: dict[DestinationKey, int] = field(default_factory=dict)
     # These destinations get no later letters, which would overtake those that wait.
     obstacles: dict[DestinationKey, RequestRefused] = field(default_factory=dict)
 
     # Where the waiting letters go, so that a retry need not read those that cannot move. This is
-    # valid only while the catalog is unchanged.
+    # valid only while the routes are unchanged.
     routes: dict[DestinationKey, int] = field(default_factory=dict)
     unroutable: int = 0
     no_route: RequestRefused | None = None  # the obstacle of the unroutable letters
@@ -52,13 +53,15 @@ class Transit:
         gone = number - self.first_number
         self.first_number = number
         self.kept >>= gone
+        self.gone >>= gone
         self.unroutable >>= gone
         self.answered = _shifted(self.answered, gone)
         self.routes = _shifted(self.routes, gone)
 
-    def forget_routes(self) -> None:
-        self.routes = {}
-        self.unroutable = 0
+    def forget_routes(self, letters: int = -1) -> None:
+        """Forgets where these letters go, by default all."""
+        self.routes = {key: rest for key, bits in self.routes.items() if (rest := bits & ~letters)}
+        self.unroutable &= ~letters
 
     def split_waiting(self) -> tuple[int, int]:
         """Returns the letters with a known route that cannot move now, and those that may."""

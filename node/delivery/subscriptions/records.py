@@ -17,7 +17,7 @@ from node.delivery.subscriptions.browsing import BYTES_MAX, browse
 from node.delivery.subscriptions.consumers import queue_subscription
 from node.delivery.subscriptions.partition_pages import place_of, place_token
 from node.log.read.offsets import Offsets, check_start
-from node.partition.commands import CancelRecords, RecordsCancelled
+from node.partition.commands import CancelRecords, PurgeQueue, QueueSought, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.queues import settings_with_policies
@@ -101,6 +101,10 @@ class AdminRecords:
         some records may have been cancelled."""
         deadline = Deadline.of(call)
         count = len(request.records) + len(request.dedup_ids)
+        if request.waiting_dead_letters:
+            if count:
+                raise bad_request("waiting_dead_letters", "excludes records and dedup_ids")
+            return await self._discard_letters(request, deadline)
         if not 1 <= count <= CANCELS_MAX:
             raise bad_request(
                 "records", f"and dedup_ids: {count} given, 1 to {CANCELS_MAX} are allowed"
@@ -123,6 +127,19 @@ class AdminRecords:
 
         return _in_request_order(request, await ask_each(list(by_partition), ask))
 
+    async def _discard_letters(
+        self, request: pb.CancelRecordsRequest, deadline: Deadline
+    ) -> pb.CancelRecordsResponse:
+        topic, row = await queue_subscription(self._access, request, deadline)
+        await self._router.ensure_cluster_version(features.OWED_LETTERS)
+        part = pb.CancelRecordsRequest(subscription=row.subscription_id, waiting_dead_letters=True)
+        answers = await ask_each(
+            topic.group_ids,
+            lambda group_id: self._router.ask(group_id, self._cancel, part, deadline),
+        )
+        count = sum(answer.discarded_dead_letters for answer in answers)
+        return pb.CancelRecordsResponse(discarded_dead_letters=count)
+
     # These run on a partition's leader. The field `subscription` holds the subscription's id.
 
     async def _browse_here(
@@ -144,6 +161,9 @@ class AdminRecords:
         self, local: LocalReplica, request: pb.CancelRecordsRequest
     ) -> pb.CancelRecordsResponse:
         """Returns a result for each of `records`, and for each known one of `dedup_ids`."""
+        if request.waiting_dead_letters:
+            count = await self._discard_letters_here(local, request.subscription)
+            return pb.CancelRecordsResponse(discarded_dead_letters=count)
         _, leader = self._find(local.group_id, request.subscription)
         machine = local.store.machine
         response = pb.CancelRecordsResponse()
@@ -166,6 +186,17 @@ class AdminRecords:
             for result in response.results:
                 result.outcome = outcomes[result.offset]  # type: ignore[assignment]
         return response
+
+    async def _discard_letters_here(self, local: LocalReplica, subscription_id: str) -> int:
+        await self._router.ensure_machine_version(local, features.OWED_LETTERS)
+        _, leader = self._find(local.group_id, subscription_id)
+        if not (end_number := leader.dead_letters.waiting_below):
+            return 0
+        purge = PurgeQueue(local.store.stamp(), subscription_id, 0, letters_below=end_number)
+        reply = await propose(local, purge)
+        assert isinstance(reply, QueueSought), f"{reply}"
+        leader.changed()
+        return reply.passed_records
 
 
 def _in_request_order(

@@ -70,12 +70,14 @@ class PurgeQueue(Command):
     """Settles all records below `position`, even if they are leased. Sessions stay open, and
     records that were given up still become dead letters.
 
-    From machine version 9 on, `spares_leases` leaves the leased records unsettled.
+    From machine version 9 on, `spares_leases` leaves the leased records unsettled. From version 27
+    on, a `letters_below` other than 0 settles only the pending dead letters below that number.
     """
 
     subscription_id: str
     position: int
     spares_leases: bool = False
+    letters_below: int = 0
 
 
 @dataclass(slots=True)

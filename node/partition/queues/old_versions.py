@@ -30,6 +30,8 @@ _TURN_FIELDS_SINCE = {
     "expiry_delays_ms": features.POLICIES,
     "waiting_letters": features.DEAD_LETTER_OUTCOMES,
     "letter_route": features.DEAD_LETTER_OUTCOMES,
+    "letter_series_from": features.OWED_LETTERS,
+    "letter_copies": features.OWED_LETTERS,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

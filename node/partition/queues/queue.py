@@ -59,6 +59,8 @@ from node.partition.queues.tables import (
 from node.partition.queues.turn import DUE, QueueTurn, SessionOpening, SettlementOutcome
 from node.partition.redis_groups.group import StreamGroup
 
+LETTER_ROWS_MAX = 50_000
+
 _NEVER_DELIVERED = History()
 _first_delivery = lru_cache(maxsize=1)(_NEVER_DELIVERED.delivered)  # An entry's leases share it.
 _TRANSACTION_CHANGES_KEPT = 256
@@ -220,7 +222,7 @@ class Queue:
     @property
     def dead_letters_from(self) -> int:
         """The lowest base offset of the pending dead letters, or `cursor` if there are none."""
-        return min((row.base_offset for row in self.dead_letters.values()), default=self.cursor)
+        return self.dead_letters.base_offset if self.dead_letters else self.cursor
 
     def backlog_records(self, end: int) -> int:
         """Returns the number of records below `end` that wait for a lease."""
@@ -254,11 +256,20 @@ class Queue:
 
     @property
     def is_backpressured(self) -> bool:
-        """Whether the leader must stop leasing until the dead-letter topic catches up.
+        """Whether the leader must stop leasing, because dead letters take too much memory."""
+        if self.context.machine_version < features.OWED_LETTERS:
+            return self.dead_letters.records >= 2 * DEAD_LETTERS_MAX
+        return len(self.dead_letters) >= LETTER_ROWS_MAX
 
-        Expiry pauses earlier, at DEAD_LETTERS_MAX, so that it does not block live records.
-        """
-        return self.dead_letters.records >= 2 * DEAD_LETTERS_MAX
+    @property
+    def moving_letters(self) -> int:
+        """The dead letters that pause expiry and eviction at DEAD_LETTERS_MAX. Those that wait for
+        a destination count only if their rows could soon stop deliveries. For the leader only."""
+        letters = self.dead_letters
+        is_old = self.context.machine_version < features.OWED_LETTERS
+        if is_old or len(letters) >= LETTER_ROWS_MAX // 2:
+            return letters.records
+        return min(letters.records, letters.next_number - letters.number_from(letters.attempted))
 
     def has_room_for_session(self, timeout_ms: int) -> bool:
         """Returns whether another session fits. Those of pulls are bounded like their leases."""
@@ -399,6 +410,17 @@ class Queue:
             lost = bits & numbered(row, turn.discarded_letters)
             self.count_removed(row.cause, row.base_offset, lost, at_ms)
             self.count_removed(row.cause, row.base_offset, bits ^ lost, at_ms, is_dead_letter=True)
+
+    def discard_dead_letters(self, end_number: int) -> int:
+        """Settles the pending dead letters below a number, and returns their count."""
+        self.has_changed = True
+        letters = self.dead_letters
+        count_before = letters.records
+        # Later rows are cheaper to remove.
+        for row_id, row, bits in reversed(list(letters.below(end_number, ()))):
+            letters.remove(row_id, row, bits)
+            self.settled.add(row.base_offset, bits)
+        return count_before - letters.records
 
     def cancel(self, offsets: tuple[int, ...], *, next_offset: int) -> bytes:
         """Applies CancelRecords. It scans all rows, which is acceptable for a rare request."""

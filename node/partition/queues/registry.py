@@ -18,7 +18,8 @@ from functools import partial
 from cluster import features
 from node.partition.accounts.account import read_account
 from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
-from node.partition.offset_bits import first_bit, offsets_of
+from node.partition.offset_bits import SettledOffsets, first_bit
+from node.partition.queues.letter_series import INITIAL_SERIES, decode_series, encode_series
 from node.partition.queues.queue import Queue, QueueContext
 from node.partition.queues.rows import (
     ROWS_PER_BLOCK,
@@ -127,13 +128,15 @@ class Queues:
                 setattr(counts, name, 0)
         return taken
 
-    def dead_letter_offsets(self, machine_version: int) -> list[int]:
-        """Returns the sorted offsets of the pending dead letters, whose batches must be kept."""
-        rows = [row for queue in self for row in queue.dead_letters.values()]
-        if machine_version < features.LETTERS_ACROSS_BATCHES:
-            # A row then lies within one batch, so its first record is enough.
-            return sorted(row.base_offset + first_bit(row.bits) for row in rows)
-        return sorted(n for row in rows for n in offsets_of(row.base_offset, row.bits))
+    def dead_letter_offsets(self, machine_version: int) -> SettledOffsets:
+        """Returns the offsets of the pending dead letters, whose batches must be kept."""
+        offsets = SettledOffsets()
+        # In older versions a row lies within one batch, so its first record is enough.
+        needs_all = machine_version >= features.LETTERS_ACROSS_BATCHES
+        for queue in self:
+            for row in queue.dead_letters.values():
+                offsets.add(row.base_offset, row.bits if needs_all else 1 << first_bit(row.bits))
+        return offsets
 
     # --- checkpoints -----------------------------------------------------------------------------
 
@@ -183,6 +186,8 @@ class Queues:
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
         elif kind == b"route":
             queue.dead_letters.route = decode_route(name, data)
+        elif kind == b"series":
+            queue.dead_letters.series = decode_series(name, data)
         elif kind == b"totals":
             queue.account = read_account(SegmentReader(name, data))
         elif kind == b"settled":
@@ -210,6 +215,10 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
         frozen.append((prefix + b"dropped", lambda: dropped))
     if queue.dead_letters.route is not None:
         frozen.append((prefix + b"route", partial(encode_route, queue.dead_letters.route)))
+    if queue.dead_letters.series != INITIAL_SERIES:
+        frozen.append((prefix + b"series", partial(encode_series, queue.dead_letters.series)))
+    elif prefix + b"series" in stored:
+        frozen.append((prefix + b"series", None))
     if queue.account is not None:
         account = queue.account.copy()
         frozen.append((prefix + b"totals", lambda: VERSION_BYTE + account.encode()))

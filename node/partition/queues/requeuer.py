@@ -15,7 +15,13 @@ from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dea
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Waiting
 from node.partition.queues.tables import WaitingTable
-from node.partition.queues.turn import CLIENT_EXPIRED, FINAL_REASONS, STORED_BY_ADAPTER, QueueTurn
+from node.partition.queues.turn import (
+    CLIENT_EXPIRED,
+    FINAL_REASONS,
+    LEASE_EXPIRED,
+    STORED_BY_ADAPTER,
+    QueueTurn,
+)
 
 # Isolation costs a round trip per record, and most losses are not caused by a record. A larger
 # window is therefore redelivered normally once before its records become suspects.
@@ -24,6 +30,8 @@ SUSPECTS_AT_FIRST_LOSS_MAX = 256
 _OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _NEWEST_IDS = 256  # Rows to merge into are chosen by id, so that every replica finds the same ones.
 _MINUTE_MS = 60_000
+
+SEPARATE_LETTER_ROWS_MAX = 10_000  # Beyond these, similar dead letters share rows.
 
 
 class Requeuer:
@@ -118,7 +126,7 @@ class Requeuer:
         cause: Cause = Cause.REJECTION,
         has_failed: bool = True,
     ) -> None:
-        """Turns records into dead letters. `Queue.is_backpressured` bounds their number."""
+        """Turns records into dead letters. `Queue.is_backpressured` bounds their rows."""
         letters = self._queue.dead_letters
         now_ms = self._now_ms
         if self._machine_version < features.ACCOUNTS:
@@ -137,9 +145,12 @@ class Requeuer:
         self._queue.context.counts.dead_letters += bits.bit_count()
         history = self._with_failure(row.history, reason) if has_failed else row.history
         number = letters.next_number
-        letters.add(
-            DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers, cause)
-        )
+        added = DeadLetters(row.base_offset, bits, history, number, now_ms, reason, headers, cause)
+        is_crowded = len(letters) >= SEPARATE_LETTER_ROWS_MAX
+        # The leader looks for expired leases among new rows, to answer late settlements.
+        may_join = self._machine_version >= features.OWED_LETTERS and reason != LEASE_EXPIRED
+        if not (is_crowded and may_join and letters.join_last(added)):
+            letters.add(added)
 
     def _is_final(self, reason: str) -> bool:
         """Returns whether a protocol adapter has rejected the record as needing no dead letter."""

@@ -21,6 +21,7 @@ from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, Un
 # These bound the memory that each failed record takes on every replica.
 ATTEMPTS_KEPT = 16
 REASON_KEPT_MAX = 200
+_SHARED_TIME_MS = 60_000  # how far apart the dead letters of one row may have been given up
 
 # Changes are tracked and written by block, since millions of rows may come and go between two
 # checkpoints.
@@ -183,6 +184,15 @@ class DeadLetters(_Records):
     def end_number(self) -> int:
         return self.first_number + (self.bits | self.gaps).bit_count()
 
+    def resembles(self, other: DeadLetters) -> bool:
+        """Returns whether both were given up in the same way, and at about the same time."""
+        is_recent = abs(other.given_up_at_ms - self.given_up_at_ms) <= _SHARED_TIME_MS
+        return is_recent and self._circumstances() == other._circumstances()
+
+    def _circumstances(self) -> tuple[object, ...]:
+        reasons = [attempt.reason for attempt in self.history.attempts]
+        return self.reason, self.headers, self.cause, self.history.failed_attempts, reasons
+
 
 @dataclass(slots=True)
 class Prepared(_Records):
@@ -237,9 +247,11 @@ def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
     return bits & row.bits
 
 
-def numbered_offsets(row: DeadLetters) -> Iterator[tuple[int, int]]:
-    """Yields the number and the offset of each letter."""
-    for number, bit in enumerate(offsets_of(0, row.bits | row.gaps), row.first_number):
+def numbered_offsets(row: DeadLetters, first_number: int = 0) -> Iterator[tuple[int, int]]:
+    """Yields the number and the offset of each letter from `first_number` on."""
+    skipped = max(0, first_number - row.first_number)
+    counted = offsets_of(0, row.bits | row.gaps)
+    for number, bit in enumerate(counted[skipped:], row.first_number + skipped):
         if not row.gaps >> bit & 1:
             yield number, row.base_offset + bit
 

@@ -10,14 +10,17 @@ the methods defined here, which maintain its totals, its indexes and the checkpo
 from __future__ import annotations
 
 from abc import abstractmethod
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import TypeVar
 
-from node.partition.offset_bits import first_bit, run_bits
+from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, run_bits
 from node.partition.queues import rows
 from node.partition.queues.lease_deadlines import reduced_to
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.letter_series import INITIAL_SERIES, LetterSeries
+from node.partition.queues.turn import LetterCopies, LetterRoute
 
 SETTLED_LEASES_KEPT = 1_024
 
@@ -266,29 +269,64 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
     Invariants: each record has a number below `next_number`, by which that topic detects repeats.
     Numbers increase with row ids and never change.
 
-    `route` is the latest exchange that a leader has recorded. `wait_reason` is the leader's note
-    for those who describe the queue, and is not replicated state.
+    `route` is the latest exchange that a leader has recorded, and letter_series.py explains
+    `series`. Two notes of the leader are not replicated state: the `wait_reason` for those who
+    describe the queue, and the number below which it has `attempted` to move all letters.
     """
 
-    __slots__ = ("next_number", "route", "wait_reason")
+    __slots__ = (
+        "_base_offset",
+        "_row_ids",
+        "attempted",
+        "next_number",
+        "route",
+        "series",
+        "wait_reason",
+    )
 
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
         self.next_number = 1
         self.route: LetterRoute | None = None
+        self.series: tuple[LetterSeries, ...] = INITIAL_SERIES
         self.wait_reason = ""
+        self.attempted = 0
+        self._row_ids: list[int] = []  # the keys, for a binary search
+        self._base_offset: int | None = None  # None if it must be computed again
 
     @property
     def first_number(self) -> int:
         """The number of the oldest letter, or `next_number` if there is none."""
-        return next((row.first_number for row in self.values()), self.next_number)
+        return self[self._row_ids[0]].first_number if self else self.next_number
+
+    @property
+    def base_offset(self) -> int:
+        """The lowest base offset of the rows, of which there must be one."""
+        if self._base_offset is None:
+            self._base_offset = min(row.base_offset for row in self.values())
+        return self._base_offset
+
+    def rows_from(self, number: int) -> Iterator[tuple[int, rows.DeadLetters]]:
+        """Yields the id and the row of the letters with this number or a higher one."""
+        row_ids = self._row_ids
+        first = bisect_right(row_ids, number, key=lambda row_id: self[row_id].end_number)
+        for index in range(first, len(row_ids)):
+            yield row_ids[index], self[row_ids[index]]
+
+    def number_from(self, number: int) -> int:
+        """Returns the first number from this one on that a letter has, or else `next_number`."""
+        for _, row in self.rows_from(number):
+            earlier = run_bits(0, first_bit(rows.numbered(row, (number, row.end_number))))
+            return row.first_number + ((row.bits | row.gaps) & earlier).bit_count()
+        return self.next_number
 
     def below(
         self, number: int, spared: Sequence[int]
     ) -> Iterator[tuple[int, rows.DeadLetters, int]]:
         """Yields the id, row and bits of the letters below a number. It leaves out the ranges in
         `spared`, which has the first and the end number of each in turn."""
-        for row_id, row in self.items():
+        spares_oldest = spared and spared[0] <= self.first_number
+        for row_id, row in self.rows_from(spared[1] if spares_oldest else 0):
             if row.first_number >= number:
                 return
             bits = row.bits if row.end_number <= number else rows.numbered(row, (0, number))
@@ -296,6 +334,30 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
                 bits &= ~rows.numbered(row, spared)
             if bits:
                 yield row_id, row, bits
+
+    def series_of(self, number: int) -> LetterSeries:
+        """Returns the series of a letter that is in the table."""
+        return self.series[bisect_right(self.series, number, key=attrgetter("first_number")) - 1]
+
+    def occupied_series(self) -> list[LetterSeries]:
+        """Returns the series that still have letters."""
+        oldest = ((one, self.number_from(one.first_number)) for one in self.series)
+        return [one for one, n in oldest if n < self.next_number and self.series_of(n) is one]
+
+    def begin_series(self, number: int) -> None:
+        """Begins a series with a letter that has never been sent, and drops the empty ones."""
+        if self and number > self.series[-1].first_number:
+            occupied = self.occupied_series()
+            free_slots = set(range(len(occupied) + 1)) - {one.slot for one in occupied}
+            self.series = (*occupied, LetterSeries(number, min(free_slots)))
+
+    def record_copies(self, number: int, copies: Sequence[LetterCopies]) -> None:
+        """Applies `QueueTurn.letter_copies`, unless the first of those letters has left."""
+        if self.number_from(number) != number:
+            return
+        series = self.series_of(number)
+        changed = series.with_copies(self.number_from(series.first_number), number, copies)
+        self.series = tuple(changed if one is series else one for one in self.series)
 
     @property
     def given_up_records(self) -> int:
@@ -310,15 +372,37 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
             return
         for row in self.values():
             row.first_number += SKIPPED_LETTER_NUMBERS
+        if self.series != INITIAL_SERIES:
+            self.series = tuple(one.renumbered(SKIPPED_LETTER_NUMBERS) for one in self.series)
         if self.route is not None and self.route.end_number:
             end_number = self.route.end_number + SKIPPED_LETTER_NUMBERS
             self.route = self.route._replace(end_number=end_number)
 
     def add(self, row: rows.DeadLetters, row_id: int = 0) -> None:
         """Adds a row. Unless it is restored, its `first_number` must be `next_number`."""
-        self[row_id or self.ids.allocate()] = row
+        row_id = row_id or self.ids.allocate()
+        self[row_id] = row
+        self._row_ids.append(row_id)
+        if self._base_offset is not None:
+            self._base_offset = min(self._base_offset, row.base_offset)
         self.records += row.bits.bit_count()
         self.next_number = max(self.next_number, row.end_number)
+
+    def join_last(self, row: rows.DeadLetters) -> bool:
+        """Adds new letters to the last row, whose times they then share, if they are like it and
+        follow it closely. Returns whether it did."""
+        last_id = self._row_ids[-1]
+        last = self[last_id]
+        gap = first_bit(row.bits)
+        shift = row.base_offset + gap - last.base_offset
+        is_near = last.bits.bit_length() <= shift < BLOCK_OFFSETS
+        if not (is_near and last.end_number == row.first_number and last.resembles(row)):
+            return False
+        self[last_id] = replace(last, bits=last.bits | (row.bits >> gap) << shift)
+        self.ids.changed_blocks[last_id // rows.ROWS_PER_BLOCK] = None
+        self.records += row.bits.bit_count()
+        self.next_number = row.end_number
+        return True
 
     def remove(self, row_id: int, row: rows.DeadLetters, bits: int) -> None:
         count = bits.bit_count()
@@ -326,7 +410,11 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         self.records -= count
         self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
         if not rest:
-            del self[row_id]
+            del self[row_id], self._row_ids[bisect_left(self._row_ids, row_id)]
+            if row.base_offset == self._base_offset:
+                self._base_offset = None
+            if not self:
+                self.series = INITIAL_SERIES
             return
         # The remaining letters keep their numbers. Removed ones before them raise `first_number`,
         # and those between them become gaps.

@@ -176,6 +176,16 @@ class LetterRoute(NamedTuple):
 
 
 @dataclass(slots=True)
+class LetterCopies:
+    """Names dead letters that were routed to a queue. `path` is empty if it has stored them, and
+    otherwise identifies the queue and the exchanges before it as they were then."""
+
+    queue: str
+    path: str
+    bits: int
+
+
+@dataclass(slots=True)
 class QueueTurn:
     """Lists the changes to one queue, which are applied in the order of the fields.
 
@@ -263,3 +273,9 @@ class QueueTurn:
     # Column: (first number, end number).
     waiting_letters: tuple[int, ...] = ()
     letter_route: LetterRoute | None = None  # The queue remembers it for later leaders.
+
+    # From machine version 27 on:
+    letter_series_from: int = 0  # A series of dead letters begins here (letter_series.py).
+    # All destinations of some waiting dead letters. Bit 0 stands for `letter_copies_from`.
+    letter_copies: tuple[LetterCopies, ...] = ()
+    letter_copies_from: int = 0

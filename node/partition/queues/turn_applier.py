@@ -93,6 +93,10 @@ class TurnApplier:
             queue.confirm_dead_letters(turn, self._wall_time_ms)
         if turn.letter_route is not None:
             queue.dead_letters.route = turn.letter_route
+        if turn.letter_series_from:
+            queue.dead_letters.begin_series(turn.letter_series_from)
+        if turn.letter_copies:
+            queue.dead_letters.record_copies(turn.letter_copies_from, turn.letter_copies)
         if turn.granted or turn.selected or turn.ahead is not None:
             self._grant_leases(next_offset)
         for eviction in turn.evicted:

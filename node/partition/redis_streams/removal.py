@@ -21,7 +21,7 @@ from node.partition.accounts.account import Cause
 from node.partition.accounts.removals import Deletion
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
-from node.partition.offset_bits import lowest, offsets_of, runs
+from node.partition.offset_bits import SettledOffsets, lowest, runs
 from node.partition.partition import Partition
 from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy, unpack_id
@@ -43,14 +43,14 @@ def delete_entries(
     outcomes = []
     queues = machine.queues
     table = machine.entries
-    in_transit = set(_offsets_in_transit(machine))
+    in_transit = _offsets_in_transit(machine)
     deleted = dict[int, None]()
     for offset, entry_id in entries:
         is_stored = 0 <= offset < machine.stable_offset and machine.live_offset(offset) == offset
         if policy is RefPolicy.DROP:
             references.drop_id(queues, entry_id, machine.wall_time_ms)
         stored_at = offset if is_stored else None
-        if offset in in_transit or (
+        if (offset >= 0 and in_transit.holds_all(offset, 1)) or (
             policy is RefPolicy.ACKED
             and references.is_referenced(queues, stored_at, entry_id, needed_from)
         ):
@@ -149,20 +149,16 @@ def removable_runs(machine: Partition, ranges: Sequence[Range]) -> Iterator[Rang
     for first, end in ranges:
         while (first := machine.live_offset(first)) < end:
             stop = min(end, first + _STEP_OFFSETS)
-            bits = machine.stored_bits(first, stop - first)
-            for offset in in_transit[
-                bisect_left(in_transit, first) : bisect_left(in_transit, stop)
-            ]:
-                bits &= ~(1 << (offset - first))
+            bits = in_transit.unsettled(first, machine.stored_bits(first, stop - first))
             yield from ((start, last + 1) for start, last in runs(first, bits))
             first = stop
 
 
-def _offsets_in_transit(machine: Partition) -> list[int]:
-    """Returns the sorted offsets of the records that are being moved as dead letters."""
+def _offsets_in_transit(machine: Partition) -> SettledOffsets:
+    """Returns the offsets of the records that are being moved as dead letters."""
     in_transit = machine.queues.dead_letter_offsets(machine.machine_version)
     if letters := machine.redrives.departing:
-        return sorted((*in_transit, *offsets_of(letters.base_offset, letters.bits)))
+        in_transit.add(letters.base_offset, letters.bits)
     return in_transit
 
 

@@ -25,6 +25,7 @@ from node.partition.queues.turn import (
     Eviction,
     GiveUp,
     GrantsAhead,
+    LetterCopies,
     LetterRoute,
     QueueAcks,
     QueueTurn,
@@ -382,6 +383,7 @@ _TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] 
     "evicted": (_values, partial(_read, Eviction)),
     "sorted": (_encode_sorting, _decode_sorting),
     "selected": (_encode_selection, _decode_selection),
+    "letter_copies": (_values, partial(_read, LetterCopies)),
     "reasons": (lambda r: pb.FailureReason(entry=r[0], reason=r[1]), attrgetter("entry", "reason")),
 }
 

@@ -155,7 +155,7 @@ async def test_an_oversized_record_and_a_missing_dead_letter_topic_are_named(s):
     await s.send(b"c")
     await asyncio.sleep(2)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(queue, "DEAD_LETTERS_MAX", len(given_up) / 2)
+        patch.setattr(queue, "LETTER_ROWS_MAX", 1)
         assert await s.waits(3) == ["PAUSED_BY_DEAD_LETTERS", "NO_CONSUMER"]
 
 

@@ -8,6 +8,7 @@ import pytest
 from node.base.records.deaths import deaths_of
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters import mover, reading
+from node.partition.queues import requeuer
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
@@ -129,10 +130,11 @@ async def test_a_retry_reads_only_one_letter_for_a_full_queue(cluster, *, monkey
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(("limit", "kept"), [("WAITING_MAX", 4), ("OVERTAKING_MAX", 2)])
+@pytest.mark.parametrize(("series", "kept"), [(1, 2), (2, 4), (3, 6)])
 @with_api(nodes=1)
-async def test_letters_pass_waiting_ones_within_limits(cluster, *, monkeypatch, limit, kept):
-    monkeypatch.setattr(mover, limit, 4)
+async def test_letters_pass_waiting_ones_within_limits(cluster, *, monkeypatch, series, kept):
+    monkeypatch.setattr(mover, "SERIES_LETTERS_MAX", 4)
+    monkeypatch.setattr(mover, "SERIES_MAX", series)
     monkeypatch.setattr(reading, "BATCH_RECORDS", 1)
     failed = await declared(cluster, "failed")
     await bind(cluster, "amq.direct", "failed", key="b")
@@ -246,7 +248,12 @@ async def test_letters_outlast_their_policy_their_leader_and_many_attempts(clust
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(4))
 @with_api
-async def test_letters_that_pass_each_other_arrive_once_despite_restarts(cluster, *, seed):
+async def test_letters_that_pass_each_other_arrive_once_despite_restarts(
+    cluster, *, monkeypatch, seed
+):
+    if seed >= 2:
+        monkeypatch.setattr(mover, "SERIES_LETTERS_MAX", 4)
+        monkeypatch.setattr(requeuer, "SEPARATE_LETTER_ROWS_MAX", 1)
     random = Random(seed)
     if seed % 2:
         await set_policy(cluster, placement=admin.PLACEMENT_DEDICATED)

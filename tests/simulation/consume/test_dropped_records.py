@@ -59,7 +59,7 @@ def test_deleting_records_is_not_counted_as_retention() -> None:
 
 @pytest.mark.longer
 def test_delivery_pauses_until_dead_letters_can_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue, "DEAD_LETTERS_MAX", 10)
+    monkeypatch.setattr(queue, "LETTER_ROWS_MAX", 4)
 
     async def scenario(work: Work) -> None:
         await work.set_up(records=100, dead_letter_topic=DEAD)
@@ -73,7 +73,7 @@ def test_delivery_pauses_until_dead_letters_can_be_stored(monkeypatch: pytest.Mo
                         record.dead_letter()
 
             await reject_all()
-            assert 20 <= len(offsets) <= 30
+            assert 4 <= len(offsets) <= 30
             await work.client.admin.create_topic(DEAD)
             await reject_all()
         assert offsets == list(range(100))

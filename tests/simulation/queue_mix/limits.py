@@ -47,7 +47,10 @@ LIMITS = {
     ),
     "keys": Limit([(key_order, "KEY_GROUPS_MAX", 10)], _has_full_key_index, needs=("key_order",)),
     "dead_letters": Limit(
-        [(module, "DEAD_LETTERS_MAX", 1) for module in (queue, scheduler, mover)],
+        [
+            (queue, "LETTER_ROWS_MAX", 1),
+            *((one, "DEAD_LETTERS_MAX", 1) for one in (scheduler, mover)),
+        ],
         lambda planner: planner._queue.is_backpressured,
         needs=("dead_letters",),
     ),

@@ -8,9 +8,12 @@ from node.api.auth import forwards
 from node.api.auth.permissions import Action
 from node.api.queues.consuming import Disposition
 from node.cli.backup import small_topics
-from quorumq.v1 import admin_pb2, mqtt_pb2, queues_pb2, routing_pb2
+from node.protocols.amqp import methods as m
+from quorumq.v1 import admin_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
 from tests.simulation.amqp.client import closes
+from tests.simulation.api.declared import Declared
 from tests.simulation.api.secured import root
+from tests.simulation.api.test_routed_letters import hold
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.destinations.test_destination_rights import with_users
 from tests.simulation.mirrors.harness import two_sites
@@ -154,6 +157,40 @@ async def test_an_exclusive_queue_stays_closed_too(users):
     await delete_queue(users, "pay")
     with closes("channel", 403, "were routed"):
         await channel.get("own")
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("is_exclusive", [False, True])
+@with_users
+async def test_dead_letters_that_outlast_their_route_stay_closed(users, *, is_exclusive):
+    await users.user("ann", "admin default/*", "deny consume pay")
+    await users.user("bob", "admin default/*")
+    ann = await users.channel("ann")
+    bob = await users.channel("bob")
+    await bob.declare("pay", exclusive=is_exclusive)
+    await queue(users, "stuck")
+    await bind(users, "amq.fanout", queue="stuck")
+    hold(Declared(users.cluster, "stuck"))
+    settings = {"dead_letter_exchange": "amq.fanout", "message_ttl_ms": 1}
+    policy = {"name": "dead", "pattern": "^pay$", "settings": settings}
+    policies = users.manage.policies
+    setting = policies_pb2.SetPolicyRequest(policy=policy, allow_data_loss=True)
+    await policies.set_policy(setting, root())
+    request = routing_pb2.PublishRequest(records=[{"subject": "pay", "value": b"SECRET"}])
+    await users.manage.routing.publish(request, root())
+    await asyncio.sleep(2)
+    deletion = policies_pb2.DeletePolicyRequest(name="dead", allow_data_loss=True)
+    await policies.delete_policy(deletion, root())
+    await queue(users, "spare")
+    await bind(users, "amq.fanout", queue="spare")
+    await ann.declare("own", exclusive=True)
+    await ann.call(m.QueueBind(queue="own", exchange="amq.fanout"))
+    await unbind(users, "amq.fanout", queue="stuck")
+    await asyncio.sleep(21)
+    assert await ann.get("own") is None
+    with closes("channel", 403, "routed"):
+        await ann.get("spare")
+    assert (await bob.get("spare")).body == b"SECRET"
 
 
 @pytest.mark.longer

@@ -9,7 +9,7 @@ from quorumq import methods
 from quorumq.testing.catalog import Answer
 from quorumq.testing.refusing import one_of
 from quorumq.testing.subscriptions import MemorySubscriptions
-from quorumq.testing.tables import MemoryClock
+from quorumq.testing.tables import BrokerRefusal, MemoryClock
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2
 
@@ -58,6 +58,9 @@ class MemoryOperating:
     async def _cancel(
         self, request: pb.CancelRecordsRequest, _call: object
     ) -> pb.CancelRecordsResponse:
+        if request.waiting_dead_letters:
+            message = "the broker in memory does not serve waiting_dead_letters"
+            raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
         queue = self._subscriptions.queue(request)
         response = pb.CancelRecordsResponse()
         for record in request.records:

@@ -12,14 +12,16 @@ route applies only to the dead letters below its `end_number`.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
 from itertools import chain
 
 from cluster import features
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
-from node.partition.offset_bits import ranges_of, run_bits
-from node.partition.queues.turn import LetterRoute, QueueTurn
+from node.partition.offset_bits import first_bit, ranges_of, run_bits
+from node.partition.queues.turn import LetterCopies, LetterRoute, QueueTurn
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 
@@ -36,7 +38,13 @@ class DeadLetterProgress(LeaderPart):
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
         self._waiting: tuple[int, ...] = ()
+        # These three are as in QueueTurn, and are cleared when a turn with them has ended.
+        self._series_from = 0
+        self._copies: tuple[LetterCopies, ...] = ()
+        self._copies_from = 0
+        self._is_proposed = False  # The latest turn has all that the mover waits for.
         self._arrival: asyncio.Event | None = None  # wakes `await_letter`
+        self._awaited_number = 0
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
         self._route = self._queue.dead_letters.route
@@ -52,11 +60,30 @@ class DeadLetterProgress(LeaderPart):
     async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
         """Waits until the log records that the `ended` dead letters have left, of which the
         `dropped` ones reached no destination. Bit n stands for the number `first_number` + n."""
+        self._moved_below = first_number + ended.bit_length()
+        self._discarded = _column(first_number, dropped)
+        skipped = first_bit(ended)
+        not_ended = run_bits(skipped, ended.bit_length() - skipped) ^ ended
+        self._waiting = _column(first_number, not_ended)
+        if self._queue.dead_letters.first_number < first_number + skipped:
+            self._waiting = (0, first_number + skipped, *self._waiting)
+        await self._until_recorded()
+
+    async def record_copies(self, first_number: int, copies: Sequence[LetterCopies]) -> None:
+        """Waits until the log has these destinations. Bits are as in `record_moved`."""
+        skipped = min(first_bit(one.bits) for one in copies)
+        self._copies = tuple(replace(one, bits=one.bits >> skipped) for one in copies)
+        self._copies_from = first_number + skipped
+        await self._until_recorded()
+
+    async def begin_series(self, number: int) -> None:
+        """Waits until the log has a series of dead letters that begins at this number."""
+        self._series_from = number
+        await self._until_recorded()
+
+    async def _until_recorded(self) -> None:
         if not self._has_ended:
-            self._moved_below = first_number + ended.bit_length()
-            self._discarded = _column(first_number, dropped)
-            not_ended = run_bits(0, ended.bit_length()) ^ ended
-            self._waiting = _column(first_number, not_ended)
+            self._is_proposed = False
             self._wake()
             await self._new_waiter()
 
@@ -71,12 +98,30 @@ class DeadLetterProgress(LeaderPart):
         dead_letters = self._queue.dead_letters
         if dead_letters.next_number <= number:
             self._arrival = asyncio.Event()
+            self._awaited_number = number
             await wait_at_most(deadline.left_s(), self._arrival.wait())
         return dead_letters.next_number > number and deadline.left_s() > 0 and not self._has_ended
 
     def note_arrival(self) -> None:
-        if self._arrival is not None:
+        if self._arrival and self._queue.dead_letters.next_number > self._awaited_number:
             self._arrival.set()
+            self._arrival = None
+
+    def note_attempted(self, number: int) -> None:
+        """Lets expiry and eviction continue although the dead letters below the number wait."""
+        if number > self._queue.dead_letters.attempted and not self._has_ended:
+            self._queue.dead_letters.attempted = number
+            self._wake()
+
+    @property
+    def waiting_below(self) -> int:
+        """The number below which dead letters wait for a destination, or 0 if none does. It leaves
+        out those that are about to pass the waiting ones."""
+        letters = self._queue.dead_letters
+        if not (letters and letters.wait_reason):
+            return 0
+        can_pass = letters.attempted > letters.first_number
+        return letters.attempted if can_pass else letters.next_number
 
     def note_wait(self, reason: str) -> None:
         """Publishes why the dead letters wait, or an empty reason if they move."""
@@ -117,6 +162,10 @@ class DeadLetterProgress(LeaderPart):
         turn.dead_lettered_below = self._moved_below
         turn.discarded_letters = self._discarded
         turn.waiting_letters = self._waiting
+        turn.letter_series_from = self._series_from
+        turn.letter_copies = self._copies
+        turn.letter_copies_from = self._copies_from
+        self._is_proposed = True
         if settings.rules is not None or self._route is not None:
             self._update_route(settings)
         if self._route != queue.dead_letters.route:
@@ -127,13 +176,18 @@ class DeadLetterProgress(LeaderPart):
                 turn.letter_route = self._route
 
     def turn_ended(self) -> None:
-        if not self.waiters:
+        if self._arrival is not None:  # New letters may have joined an existing row.
+            self.note_arrival()
+        if not (self.waiters and self._is_proposed):
             return
         unrecorded = self._queue.dead_letters.below(self._moved_below, self._waiting)
         if not any(unrecorded):
             self._moved_below = 0
             self._discarded = ()
             self._waiting = ()
+            self._series_from = 0
+            self._copies = ()
+            self._copies_from = 0
             self._resume_waiters()
 
     def end(self) -> None:

@@ -641,7 +641,7 @@ class LeaseScheduler:
         leaving = [*leased, *starmap(Eviction, plan.late_acks.items())]
         room = sys.maxsize
         if settings.keeps_dead_letters:
-            room = DEAD_LETTERS_MAX - queue.dead_letter_records
+            room = DEAD_LETTERS_MAX - queue.moving_letters
         plan.evicted = tuple(
             length.evict(backlog, rules, leaving, room, can_classify=self._will_classify())
         )
@@ -669,7 +669,7 @@ class LeaseScheduler:
             return sys.maxsize
         if self._store.machine.machine_version < features.EXPIRY:
             return 0
-        return DEAD_LETTERS_MAX - self._queue.dead_letter_records
+        return DEAD_LETTERS_MAX - self._queue.moving_letters
 
     def _lease_ready(self, leases: LeaseBuilder) -> None:
         if not self.targeting.is_in_use:

@@ -173,8 +173,13 @@ class Fates:
     def _may_wait(self, message, queue):
         configuration = self._history.configuration
         life = self._paths[message].life
-        return configuration.queues[queue].is_at_least_once and any(
+        if not configuration.queues[queue].is_at_least_once:
+            return False
+        # It may still owe a copy to a queue of an earlier route.
+        targets = {target for source, target in self._paths[message].links if source == queue}
+        return any(
             not route
+            or not targets <= {*route, DEFAULT_DEAD_LETTERS}
             or any(self._may_skip(message, queue, one, life) for one in route)
             or any(self._may_refuse(one, life) for one in route)
             or all(configuration.queues[one].excludes(message) for one in route)
