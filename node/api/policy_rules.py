@@ -14,6 +14,7 @@ from node.store.metadata.policies.matching import ResourceKind as ResourceKind
 from node.store.metadata.policies.matching import matched_kinds as matched_kinds
 from node.store.metadata.policies.patterns import compile_pattern as compile_pattern
 from node.store.metadata.policies.precedence import QUEUE_FIELDS, combine, values_of, with_source
+from node.store.metadata.policies.precedence import STORAGE_FIELDS as STORAGE_FIELDS
 from node.store.metadata.policies.queue_types import (
     differences_from_rabbitmq as differences_from_rabbitmq,
 )

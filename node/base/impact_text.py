@@ -1,10 +1,25 @@
-"""Puts the estimate of a loss into words, for errors, reports and the command line."""
+"""Sums up the estimate of a loss, and puts it into words for errors and reports."""
 
 from __future__ import annotations
 
-from quorumq.v1.policies_pb2 import PolicyImpact
+from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
+RESOURCES_MAX = 100
 _RESOURCES_NAMED = 3
+
+
+def add_up(impact: PolicyImpact, resources: list[ResourceImpact]) -> None:
+    """Adds the resources to the totals, and lists those that lose the most messages."""
+    for resource in resources:
+        impact.deleted_messages += resource.deleted_messages
+        impact.deleted_bytes += resource.deleted_bytes
+        impact.dead_lettered_messages += resource.dead_lettered_messages
+        impact.expiring_queues += resource.expires
+        impact.incomplete_resources += resource.is_incomplete
+    if impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources:
+        impact.may_delete_data = True
+    ranked = sorted(resources, key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
+    impact.resources.extend(ranked[:RESOURCES_MAX])
 
 
 def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str:
@@ -12,7 +27,9 @@ def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str
     is_partial = impact.incomplete_resources or any(
         resource.is_partial for resource in impact.resources
     )
-    bound = "at least " if is_partial else ""
+    bound = "up to " if any(resource.is_upper_bound for resource in impact.resources) else ""
+    if is_partial:
+        bound = "about " if bound else "at least "
     # Dead letters count as a possible loss only if the estimate comes with a warning.
     endangered = impact.dead_lettered_messages if impact.warnings else 0
     parts = []

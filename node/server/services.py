@@ -244,8 +244,8 @@ class Services:
         router = self._router
         options = self._options
         find_queue = self._consuming.dispatchers.queue_leader
-        self._estimator = ImpactEstimator(router, self._queues, find_queue)
-        self._arrivals = ArrivalEstimator(router.catalog, self._estimator)
+        self._estimator = ImpactEstimator(router, self._queues, find_queue, self._routing.work)
+        self._arrivals = ArrivalEstimator(router.catalog, self._estimator, self._wall_ms)
         self._mirror_context = MirrorContext(
             cluster,
             router,
@@ -603,7 +603,7 @@ class Services:
     ) -> ProvisioningApi:
         topics = self._admin.topics
         return ProvisioningApi(
-            admin, queues, topics, self._estimator, self._admission, self._usage, others
+            admin, queues, topics, self._policies, self._admission, self._usage, others
         )
 
     def _new_log_writing_api(self) -> LogWritingApi:
@@ -683,11 +683,11 @@ class Services:
         queues = self._queues
         spread = self._barrier.spread
         tiering = self._admin.topics.tiering
-        service = PolicyService(
+        self._policies: PolicyService = PolicyService(
             router, self._objects, self._estimator, spread, tiering, self._wall_ms
         )
         PolicySweeper(self._cluster, self._access, self._tasks)
-        return PolicyApi(service, queues, self._admission)
+        return PolicyApi(self._policies, queues, self._admission)
 
     def _new_mqtt_admin_api(self) -> MqttAdminApi:
         router = self._router

@@ -602,6 +602,7 @@ type ResourceImpact struct {
 	Expires              bool                   `protobuf:"varint,8,opt,name=expires,proto3" json:"expires,omitempty"`
 	IsIncomplete         bool                   `protobuf:"varint,9,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
 	IsPartial            bool                   `protobuf:"varint,10,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
+	IsUpperBound         bool                   `protobuf:"varint,11,opt,name=is_upper_bound,json=isUpperBound,proto3" json:"is_upper_bound,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -702,6 +703,13 @@ func (x *ResourceImpact) GetIsIncomplete() bool {
 func (x *ResourceImpact) GetIsPartial() bool {
 	if x != nil {
 		return x.IsPartial
+	}
+	return false
+}
+
+func (x *ResourceImpact) GetIsUpperBound() bool {
+	if x != nil {
+		return x.IsUpperBound
 	}
 	return false
 }
@@ -1469,7 +1477,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\apattern\x18\x04 \x01(\tR\apattern\x12\x1a\n" +
 	"\bpriority\x18\x05 \x01(\x05R\bpriority\x12%\n" +
 	"\x0eresource_kinds\x18\x06 \x03(\tR\rresourceKindsB\x11\n" +
-	"\x0f_message_ttl_ms\"\xe0\x02\n" +
+	"\x0f_message_ttl_ms\"\x86\x03\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\"\n" +
@@ -1482,7 +1490,8 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\ris_incomplete\x18\t \x01(\bR\fisIncomplete\x12\x1d\n" +
 	"\n" +
 	"is_partial\x18\n" +
-	" \x01(\bR\tisPartial\"\x9c\x04\n" +
+	" \x01(\bR\tisPartial\x12$\n" +
+	"\x0eis_upper_bound\x18\v \x01(\bR\fisUpperBound\"\x9c\x04\n" +
 	"\fPolicyImpact\x12%\n" +
 	"\x0echanged_queues\x18\x01 \x01(\rR\rchangedQueues\x12%\n" +
 	"\x0echanged_topics\x18\x02 \x01(\rR\rchangedTopics\x12+\n" +

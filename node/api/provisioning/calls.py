@@ -28,12 +28,13 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.provisioning import rules
 from node.api.provisioning.listing import SQS_ATTRIBUTE, ResourceListing
+from node.api.provisioning.preview import CallPreview
 from node.api.provisioning.trial import CallTrial, effects_rule
 from node.api.queues.calls import Queue, QueueApi, QueueChange, QueueSpec
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
-from node.messaging.policies.impact import ImpactEstimator
+from node.messaging.policies.service import PolicyService
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.store.metadata.topics import commands as t
 from node.store.metadata.topics.kafka_configs import kafka_configs_of
@@ -56,7 +57,7 @@ class ProvisioningApi:
     _admin: AdminApi
     _queues: QueueApi
     _topics: AdminTopics
-    _estimator: ImpactEstimator
+    _policies: PolicyService
     _admission: Admission
     _usage: NamespaceUsage
     _other_apis: Sequence[object]  # the further APIs whose calls CheckCalls can try out
@@ -71,6 +72,8 @@ class ProvisioningApi:
         self._admit_change = query("PutResource", self._check, self._rights)
         trial = CallTrial([self, self._admin, *self._other_apis], self._topics.router, self._usage)
         self.check_calls = query("CheckCalls", trial.check, effects_rule)
+        self._preview = CallPreview(trial, self._policies)
+        self.preview_calls = query("PreviewCalls", self._preview.of_calls, AUTHENTICATED)
 
     async def put_resource(
         self, request: pb.PutResourceRequest, context: RequestContext
@@ -165,14 +168,7 @@ class ProvisioningApi:
                 await self._topics.alter_topic(alteration, context)
         if not request.validate_only:
             return current, None
-        impact = await self._estimator.estimate_alteration(
-            topic,
-            wanted.storage.SerializeToString() if changes_storage else topic.settings,
-            self._catalog.subscription_by_name(topic.number, wanted.subscription),
-            stored(wanted.delivery),
-            Deadline(Deadline.of(context).left_s() / 2),
-        )
-        return current, impact
+        return current, await self._preview.of_resource(wanted, context)
 
     def _find(self, wanted: pb.Resource, context: RequestContext) -> pb.Resource | None:
         """Returns the existing resource with the wanted name, or None. Raises RequestRefused if a

@@ -79,7 +79,9 @@ class Demands:
             case "put_resource":
                 yield from self._storage.of_resource(call.put_resource.resource, call)
             case "declare_queue" if call.creates:
-                yield from self._storage.of_resource(self._declared(call.declare_queue), call)
+                yield from self._storage.of_resource(
+                    declared_resource(call.declare_queue, self.context), call
+                )
             case "declare_exchange" if call.creates:
                 yield Demand("exchanges", routing.EXCHANGES_MAX, len(catalog.exchanges))
             case "bind":
@@ -102,18 +104,6 @@ class Demands:
                 yield from self._of_rights(acl_rules(call.revoke_access.entries), added=-1)
             case "set_quota" if call.creates:
                 yield Demand("quotas", security.QUOTAS_MAX, len(catalog.quotas))
-
-    def _declared(self, request: DeclareQueueRequest) -> pb.Resource:
-        spec = spec_of(request)
-        if spec.is_stream:
-            spec.subscription_config.kind = SUBSCRIPTION_KIND_STREAM
-        return pb.Resource(
-            queue=request.name,
-            topic=self.context.queue_key(request.name, request.namespace),
-            subscription=spec.subscription or SUBSCRIPTION,
-            storage=spec.topic_config,
-            delivery=spec.subscription_config,
-        )
 
     def _of_bindings(self, request: BindRequest) -> Iterator[Demand]:
         catalog = self._catalog
@@ -234,3 +224,16 @@ class Demands:
 
 def _mapping_target(namespace: str, exchange: str, topic: str) -> str:
     return f"exchange {namespace}/{exchange}" if exchange else f"topic {topic}"
+
+
+def declared_resource(request: DeclareQueueRequest, context: RequestContext) -> pb.Resource:
+    spec = spec_of(request)
+    if spec.is_stream:
+        spec.subscription_config.kind = SUBSCRIPTION_KIND_STREAM
+    return pb.Resource(
+        queue=request.name,
+        topic=context.queue_key(request.name, request.namespace),
+        subscription=spec.subscription or SUBSCRIPTION,
+        storage=spec.topic_config,
+        delivery=spec.subscription_config,
+    )

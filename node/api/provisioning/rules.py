@@ -27,6 +27,7 @@ from quorumq.v1.queues_pb2 import QueueConfig
 
 M = TypeVar("M", bound=Message)
 
+PREVIEWED_CALLS_MAX = 10_000
 CHECKED_CALLS_MAX = 200  # in one request
 # The cluster chooses these, or they can only rise, so they stay as they are unless they are given.
 KEPT_STORAGE = ("partitions", "replication_factor", "placement", "feature_level")

@@ -66,7 +66,7 @@ class CallTrial:
         demands = Demands(self._catalog, self.usage, self._schedules, effects, context)
         async for place, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
             try:
-                await self._authorize(call, context, rights)
+                await self.authorize(call, context, rights)
                 await self._ensure_version(call)
                 demands.add(call)
             except RequestRefused as refused:
@@ -91,15 +91,17 @@ class CallTrial:
             for rule in acl_rules(call.grant_access.entries):
                 await self.router.ensure_cluster_version(rule.machine_version)
 
-    async def _authorize(
-        self, call: pb.PlannedCall, context: RequestContext, rights: PlannedAuthorizer
+    async def authorize(
+        self, call: pb.PlannedCall, context: RequestContext, rights: PlannedAuthorizer | None = None
     ) -> None:
+        """Raises RequestRefused unless the caller may make the call, now and with `rights`."""
         if (name := call.WhichOneof("request")) is None:
             raise bad_request("calls", "has one that this node does not know")
         if context.authorizer is None:
             return
         request = getattr(call, name)
         serve = next(getattr(api, name) for api in self.apis if hasattr(api, name))
+        rights = rights or PlannedAuthorizer(self._catalog, [], set())
         trial = replace(context, trial=rights, is_call=False)
         with suppress(TrialPassed):
             await serve(request, trial)

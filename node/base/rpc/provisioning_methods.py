@@ -13,6 +13,7 @@ LIST_RESOURCES = unary_method(pb.ListResourcesRequest, pb.ListResourcesResponse,
 PUT_RESOURCE = unary_method(pb.PutResourceRequest, pb.PutResourceResponse, _SERVICE)
 COMPARE_PASSWORD = unary_method(pb.ComparePasswordRequest, pb.ComparePasswordResponse, _SERVICE)
 CHECK_CALLS = unary_method(pb.CheckCallsRequest, pb.CheckCallsResponse, _SERVICE)
+PREVIEW_CALLS = unary_method(pb.PreviewCallsRequest, pb.PreviewCallsResponse, _SERVICE)
 
 LIST_VIRTUAL_HOSTS = unary_method(
     hosts.ListVirtualHostsRequest, hosts.ListVirtualHostsResponse, _HOSTS

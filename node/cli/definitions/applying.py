@@ -5,9 +5,9 @@ change or, in a dry run, only records it. An `Item` is a definition's kind, name
 Each section has a *kind* object, which compares, changes and removes its definitions. To *prune* is
 to remove what the cluster has and the file lacks.
 
-Rights come first, so that a new queue is never open to a right that the file takes away. Policies
-precede queues, whose replicas they can choose. Removals follow only if all else has succeeded, and
-deny entries are removed after what they protect.
+Rights come first, so that a new queue is never open to a right that the file takes away. Changes
+of settings may be postponed until the bindings exist; see node/protocols/definitions/ordering.py.
+Removals follow only if all else has succeeded, and deny entries go after what they protect.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from node.cli.definitions.state import ClusterState, is_predeclared
 from node.messaging.routing.arguments import check_match_mode, stored_arguments
 from node.messaging.routing.hashing import check_weight
 from node.protocols.definitions.acl_order import replace_acls
+from node.protocols.definitions.ordering import schedule_changes
 from node.protocols.definitions.planner import Conflict, Item, Planner
-from node.protocols.definitions.topology import BindingKind, ExchangeKind
+from node.protocols.definitions.topology import BindingKind, ExchangeKind, ends_of
 from node.protocols.definitions.virtual_hosts import VirtualHostKind, lowers_queue_limit
 from node.store.metadata.routing.model import PREDECLARED
 from quorumq import Client
@@ -38,7 +39,7 @@ from quorumq.v1 import routing_pb2
 # A definition is removed before those that it depends on.
 _REMOVAL_ORDER = (
     *(s.SCHEDULES, s.MAPPINGS, s.BINDINGS, s.SUBSCRIPTIONS, s.QUEUES, s.TOPICS, s.EXCHANGES),
-    *(s.POLICIES, s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
+    *(s.VIRTUAL_HOSTS, s.QUOTAS, s.USERS),
 )
 
 
@@ -72,6 +73,8 @@ class FileRun:
             if not self.planner.is_dry_run and not self.planner.is_complete:
                 return
             await step()
+        if self.planner.is_dry_run:
+            await schedule_changes(self.client.routing, self.planner)
 
     def _new_kinds(self) -> dict[s.Section, Any]:
         client = self.client
@@ -117,7 +120,15 @@ class FileRun:
         yield partial(self._converge, s.QUEUES, queues.keys() - guest_queues)
         yield partial(self._converge, s.QUEUES, guest_queues)
         yield partial(self._converge, s.VIRTUAL_HOSTS, lowered_hosts)
-        for section in (s.SUBSCRIPTIONS, s.BINDINGS, s.SCHEDULES, s.MAPPINGS):
+        yield partial(self._converge, s.SUBSCRIPTIONS)
+        # Dead letters need their route before a binding brings messages to a new queue.
+        bindings = self.file.of(s.BINDINGS)
+        routes = {item for item in bindings if ends_of(bindings[item])[0] in self.removals.targets}
+        yield partial(self._converge, s.BINDINGS, routes)
+        yield partial(self._converge, s.BINDINGS, bindings.keys() - routes)
+        yield partial(self._prune, s.POLICIES)  # The schedule postpones these too.
+        yield partial(self.planner.make_postponed, stops_at_refusal=True)
+        for section in (s.SCHEDULES, s.MAPPINGS):
             yield partial(self._converge, section)
         for section in _REMOVAL_ORDER:
             yield partial(self._prune, section)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.base.impact_text import add_up
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
@@ -14,12 +15,9 @@ async def contents(client: Client, *resources: Resource) -> PolicyImpact:
     """Returns the impact of deleting the resources."""
     counted = [await _count_messages(client, one) for one in resources]
     affected = [one for one in counted if one.deleted_messages or one.is_incomplete]
-    return PolicyImpact(
-        resources=affected,
-        deleted_messages=sum(one.deleted_messages for one in affected),
-        incomplete_resources=sum(one.is_incomplete for one in affected),
-        may_delete_data=bool(affected),
-    )
+    impact = PolicyImpact()
+    add_up(impact, affected)
+    return impact
 
 
 async def _count_messages(client: Client, value: Resource) -> ResourceImpact:

@@ -8,14 +8,21 @@ a definition's kind, namespace and name.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Hashable, Iterator
 from typing import Any
 
 from node.cli.definitions import sections as s
 from node.cli.definitions.file import Definitions, names_of, parents_of, targets_of
 from node.cli.definitions.state import ClusterState, namespace_of_acl
+from node.messaging.routing.arguments import stored_arguments
 from node.protocols.definitions.acl_order import includes
 from node.protocols.definitions.planner import Item
+from node.protocols.definitions.topology import ends_of
+from node.store.metadata.routing.model import PREDECLARED, ExchangeKind
+from quorumq.v1.routing_pb2 import Binding
 from quorumq.v1.security_pb2 import ACL_ACTION_ADMIN, ACL_ACTION_ALTER, AclEntry
+
+_ALL_MESSAGES = None  # the selection of a binding that matches everything
 
 
 class Removals:
@@ -23,12 +30,14 @@ class Removals:
 
     `replaced` has the ACL entries that the file's own replace, even without --prune. `surplus` has
     the definitions that --prune removes. `kept` maps each exception to the reason why it stays.
+    `targets` has what receives the dead or unroutable messages of the remaining definitions.
     """
 
     def __init__(self, file: Definitions, state: ClusterState) -> None:
         self._file = file
         self._state = state
         self.kept: dict[Item, str] = {}
+        self.targets: set[Item] = set()
         self.surplus = {
             item
             for section in file.sections
@@ -116,12 +125,21 @@ class Removals:
         for section, values in self._file.sections.items():
             definitions |= {item: (section, value) for item, value in values.items()}
         pending = sorted(definitions.keys() - self.surplus - self.replaced)
+        routes = _Routes(definitions, self._file, self.surplus)
         while pending:
             item = pending.pop()
             section, value = definitions[item]
             if not self._file.defines(item) and self._ends_with_parent(section, item):
                 continue
-            for name in (*parents_of(section, value), *targets_of(section, item, value)):
+            names = list(parents_of(section, value))
+            targets = list(targets_of(section, item, value))
+            for target in targets:  # The list grows.
+                if target not in self.targets:
+                    self.targets.add(target)
+                    for binding, destination in routes.needed_from(target):
+                        names.append(binding)
+                        targets.append(destination)
+            for name in (*names, *targets):
                 needed = items_by_name.get(name, name)
                 if self._keep(needed, f"the {item.kind} '{item.name}' needs it"):
                     pending.append(needed)
@@ -141,6 +159,68 @@ class Removals:
         self.surplus.remove(item)
         self.kept[item] = reason
         return True
+
+
+class _Routes:
+    """Finds the bindings without which an exchange may drop the messages that it receives."""
+
+    def __init__(
+        self, definitions: dict[Item, tuple[s.Section, Any]], file: Definitions, surplus: set[Item]
+    ) -> None:
+        self._definitions = definitions
+        self._file = file
+        self._by_source: dict[Item, dict[Item, Binding]] = defaultdict(dict)
+        remaining_keys: set[str] = set()
+        pruned_keys: set[str] = set()
+        for item, (section, value) in definitions.items():
+            if section is s.BINDINGS:
+                source, _ = ends_of(value)
+                self._by_source[source][item] = value
+            elif item in surplus:
+                pruned_keys.update(_routing_keys(section, value))
+            if item not in surplus and (section is not s.BINDINGS or file.defines(item)):
+                remaining_keys.update(_routing_keys(section, value))
+        self._obsolete_keys = pruned_keys - remaining_keys
+
+    def needed_from(self, exchange: Item) -> Iterator[tuple[Item, Item]]:
+        """Yields the bindings with their destinations. It omits those that one of the file's
+        replaces, and those whose key only a pruned definition has used."""
+        bindings = self._by_source.get(exchange, {})
+        if not bindings:
+            return
+        _, info = self._definitions.get(exchange, (None, None))
+        kind = info.config.type if info else PREDECLARED.get(exchange.name)
+        listed = {
+            _selection(kind, one) for item, one in bindings.items() if self._file.defines(item)
+        }
+        for item, binding in bindings.items():
+            selection = _selection(kind, binding)
+            is_replaced = selection in listed or _ALL_MESSAGES in listed
+            is_obsolete = bool(listed) and selection in self._obsolete_keys
+            if self._file.defines(item) or not (is_replaced or is_obsolete):
+                yield item, ends_of(binding)[1]
+
+
+def _selection(kind: int | None, binding: Binding) -> Hashable:
+    """Returns a value that is equal for bindings that take the same messages from an exchange."""
+    if kind == ExchangeKind.HEADERS:
+        return stored_arguments(binding.arguments)
+    if kind == ExchangeKind.DIRECT or (kind == ExchangeKind.TOPIC and binding.routing_key != "#"):
+        return binding.routing_key
+    return _ALL_MESSAGES
+
+
+def _routing_keys(section: s.Section, value: Any) -> list[str]:
+    """Returns the keys that messages or their dead letters can have because of a definition."""
+    keys = []
+    if section is s.QUEUES:
+        configs = value.delivery.declared, value.delivery.policy
+        keys = [value.queue, *(config.dead_letter_routing_key for config in configs)]
+    elif section is s.POLICIES:
+        keys = [value.settings.dead_letter_routing_key]
+    elif section is s.BINDINGS:
+        keys = [value.routing_key]
+    return [key for key in keys if key]
 
 
 def _is_spared(resource: Any) -> bool:

@@ -110,12 +110,13 @@ class DefinitionsSource:
         self, client: Client, trial: Outcome, *, allows_any_loss: bool = False
     ) -> Outcome:
         """Accepts the losses and removals of the trial. Other changes are estimated again."""
-        accepted = {item for item, _ in trial.planner.losses}
+        accepted = {item for item, _ in trial.planner.losses} | trial.planner.schedule.losing
         planner = Planner(
             is_dry_run=False,
             may_lose=lambda item: allows_any_loss or item in accepted,
             on_progress=ProgressLines("made", len(trial.planner.changes)),
         )
+        planner.follow(trial.planner.schedule)
         return await self._run(client, planner, {item for item, _ in trial.planner.changes})
 
     async def apply_without_loss(self, client: Client) -> None:

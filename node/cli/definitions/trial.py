@@ -7,17 +7,13 @@ from itertools import groupby
 
 from node.api.provisioning.rules import CHECKED_CALLS_MAX
 from node.base.rpc.provisioning_methods import CHECK_CALLS
+from node.protocols.definitions.ordering import planned_call
 from node.protocols.definitions.planner import Item, Planner
 from node.protocols.definitions.topology import ends_of
 from node.v1.provisioning_pb2 import CheckCallsRequest, PlannedCall, Resource
 from quorumq import Client
 
 _REQUEST_BYTES = 256 << 10
-_FIELD_OF_REQUEST = {
-    field.message_type.full_name: field.name
-    for field in PlannedCall.DESCRIPTOR.fields
-    if field.message_type
-}
 
 
 async def refused_changes(client: Client, planner: Planner) -> dict[Item, str]:
@@ -52,8 +48,7 @@ def _calls(planner: Planner) -> Iterator[tuple[Item, PlannedCall]]:
     planned_topics: dict[str, Resource] = {}
     for item, change in planner.changes:
         for request in change.requests:
-            call = PlannedCall(creates=change.outcome == "created")
-            getattr(call, _FIELD_OF_REQUEST[request.DESCRIPTOR.full_name]).CopyFrom(request)
+            call = planned_call(request, creates=change.outcome == "created")
             resource = call.put_resource.resource
             topic = resource.topic or call.set_mqtt_mapping.mapping.topic
             if topic in planned_topics:

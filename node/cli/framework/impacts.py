@@ -20,6 +20,7 @@ _IMPACT_COLUMNS = (
     ("expires", "expires"),
     ("incomplete", "is_incomplete"),
     ("at least", "is_partial"),
+    ("at most", "is_upper_bound"),
     ("because of", "settings"),
 )
 

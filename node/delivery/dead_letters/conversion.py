@@ -81,7 +81,7 @@ def routed_letter(
     """Converts a letter of a replicated queue. `source` names its subscription and partition."""
     row = given_up.row
     text = row.reason.removeprefix(DEFAULT_TARGET_PREFIX)
-    reason = _death_reason(row, settings)
+    reason = death_reason(row, settings)
     is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and text != _REJECTED
     origin = DeathOrigin(
         offset=given_up.offset,
@@ -158,7 +158,7 @@ def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
     )
 
 
-def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
+def death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
     if row.reason == EXPIRED:
         return queues_pb2.DEATH_REASON_EXPIRED
     if row.reason == MAXLEN:

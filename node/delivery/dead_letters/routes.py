@@ -61,8 +61,8 @@ class LetterCopy(NamedTuple):
     has_dedup_id: bool
 
 
-class Exchanges(Protocol):
-    """Describes the part of routing that dead letters use. Its calls may raise RequestRefused."""
+class LetterRouter(Protocol):
+    """Finds the queues of dead letters. Its calls may raise RequestRefused."""
 
     work: PacedWork
 
@@ -70,6 +70,10 @@ class Exchanges(Protocol):
         self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
     ) -> Sequence[ReceivingQueue]:
         """Returns the queues of the record's route, and none if the exchange is missing."""
+
+
+class Exchanges(LetterRouter, Protocol):
+    """Describes the part of routing that dead letters use."""
 
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
@@ -119,7 +123,7 @@ class RoutePlan:
     retried: int = 0  # those that go only to delay queues
     off_route: int = 0  # those that wait for a queue which has left their route (owed.py)
 
-    async def resolve(self, exchanges: Exchanges) -> None:
+    async def resolve(self, exchanges: LetterRouter) -> None:
         """Fills in the destinations. Raises RequestRefused."""
         # Most letters get the same cached list of queues. They are grouped by its `id`, so that it
         # is examined only once. `routes` keeps each list alive, so that no id is reused.

@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Iterator
 
 from node.delivery.dead_letters.targets import QueueAddress, TargetFinder
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.partition_router import full_name
-from node.store.metadata.policies.matching import PolicySet
-from node.store.metadata.policies.precedence import QUEUE_FIELDS, RETENTION_FIELDS
-from node.store.metadata.policies.queues import subscription_values
-from node.store.metadata.policies.subjects import owning_queue, queue_subject
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.policies.precedence import QUEUE_FIELDS, RETENTION_FIELDS, STORAGE_FIELDS
+from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
-from node.store.metadata.topics.model import SubscriptionKind
-from node.store.metadata.topics.names import escape
-from node.store.metadata.topics.topic_settings import TIERING_FIELDS, asks_for_tiering
+from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.metadata.topics.topic_settings import asks_for_tiering
 from quorumq.v1 import policies_pb2 as pb
 
 _NAMES_MAX = 20
-_REMOVING_FIELDS = ("message_ttl_ms", "length_max", "length_bytes_max", "idle_expiry_ms")
-_STORAGE_FIELDS = ("replication_factor", "placement", *TIERING_FIELDS)
 _USABLE_FIELDS = {
     pb.POLICY_TARGET_ALL: tuple(pb.PolicySettings.DESCRIPTOR.fields_by_name),
-    pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, *_STORAGE_FIELDS),
+    pb.POLICY_TARGET_TOPICS: (*RETENTION_FIELDS, *STORAGE_FIELDS),
     pb.POLICY_TARGET_EXCHANGES: ("alternate_exchange",),
 }
 
@@ -32,7 +26,7 @@ _USABLE_FIELDS = {
 def policy_warnings(policy: pb.Policy, active_nodes: int) -> Iterator[str]:
     settings = policy.settings
     given = [field.name for field, _ in settings.ListFields()]
-    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *_STORAGE_FIELDS))
+    usable = _USABLE_FIELDS.get(policy.target, (*QUEUE_FIELDS, *STORAGE_FIELDS))
     if not given:
         yield "the policy has no settings, but still takes the place of those with a lower priority"
     if policy.target == pb.POLICY_TARGET_QUEUES:
@@ -57,72 +51,45 @@ def untiered_warning(names: list[str]) -> str:
     return f"local retention skips these shared or compacted queues and topics: {listed}{more}"
 
 
-class Destination(NamedTuple):
-    """Describes where dead letters go. Without a `warning`, its queues keep them."""
+def target_warning(catalog: TopicCatalog, namespace: str, exchange: str, key: str | None) -> str:
+    """Returns why a dead-letter exchange may lose future dead letters, or an empty string."""
+    queues = TargetFinder(catalog).queues_behind(namespace, exchange, key)
+    if exchange == DEFAULT_EXCHANGE and key:
+        target = holder = f"the dead-letter queue {key!r}"
+        name = queues[0].topic
+        exists = bool(catalog.topic_by_name(name) or catalog.object_by_name(QUEUE_KIND, name))
+    else:
+        target = f"the dead-letter exchange {exchange!r}"
+        holder = f"a queue of {target}"
+        exists = catalog.exchange(namespace, exchange) is not None
+    if not exists:
+        return f"{target} does not exist, so dead letters would be discarded"
+    if not queues:
+        return f"{target} has no queue, so dead letters would be discarded"
+    for row in subscriptions_at(catalog, queues):
+        if limits := removing_settings(catalog, row):
+            return f"{holder} has {', '.join(limits)}, and may not keep dead letters"
+    return ""
 
-    queues: set[QueueAddress]
-    warning: str = ""
+
+def subscriptions_at(catalog: TopicCatalog, queues: list[QueueAddress]) -> Iterator[Subscription]:
+    for queue in queues:
+        topic = catalog.topic_by_name(queue.topic)
+        row = topic and catalog.subscription_by_name(topic.number, queue.subscription)
+        if row and row.kind is SubscriptionKind.QUEUE:
+            yield row
 
 
-@dataclass(eq=False)
-class DeadLetterDestinations:
-    """Follows the dead-letter exchanges of one namespace, under the policies after a change."""
-
-    catalog: TopicCatalog
-    namespace: str
-    policies: PolicySet
-    is_queue: Callable[[str], object]
-
-    def __post_init__(self) -> None:
-        self._finder = TargetFinder(self.catalog)
-        self._cache: dict[tuple[str, str | None], Destination] = {}
-
-    def of(self, exchange: str, key: str | None) -> Destination:
-        if (exchange, key) not in self._cache:
-            self._cache[exchange, key] = self._follow(exchange, key)
-        return self._cache[exchange, key]
-
-    def topic_warning(self, name: str) -> str:
-        """Returns why a dead-letter topic may not keep dead letters, or an empty string."""
-        topic = self.catalog.topic_by_name(full_name(name))
-        if topic is None or (row := owning_queue(self.catalog, topic)) is None:
-            return ""
-        limits = self._limits_of(QueueAddress(topic.name, row.name))
-        if not limits:
-            return ""
-        return f"the dead-letter topic {name!r} has {limits}, and may not keep dead letters"
-
-    def _follow(self, exchange: str, key: str | None) -> Destination:
-        names_queue = exchange == DEFAULT_EXCHANGE and key
-        if names_queue:
-            target = f"the dead-letter queue {key!r}"
-        else:
-            target = f"the dead-letter exchange {exchange!r}"
-        is_missing = self.catalog.exchange(self.namespace, exchange) is None
-        if names_queue and not is_missing:
-            is_missing = not self.is_queue(f"{self.namespace}/{escape(key or '')}")
-        if is_missing:
-            return Destination(
-                set(), f"{target} does not exist, so dead letters would be discarded"
-            )
-        queues = self._finder.queues_behind(self.namespace, exchange, key)
-        if not queues:
-            return Destination(set(), f"{target} has no queue, so dead letters would be discarded")
-        for queue in queues:
-            if limits := self._limits_of(queue):
-                holder = target if names_queue else f"a queue of {target}"
-                return Destination(
-                    set(queues), f"{holder} has {limits}, and may not keep dead letters"
-                )
-        return Destination(set(queues))
-
-    def _limits_of(self, queue: QueueAddress) -> str:
-        """Returns the names of the queue's settings that remove messages, joined by commas."""
-        topic = self.catalog.topic_by_name(queue.topic)
-        row = topic and self.catalog.subscription_by_name(topic.number, queue.subscription)
-        if not row or row.kind is not SubscriptionKind.QUEUE:
-            return ""
-        values = subscription_values(
-            self.catalog, row, self.policies.matching(queue_subject(self.catalog, row))
-        )
-        return ", ".join(name for name in _REMOVING_FIELDS if name in values)
+def removing_settings(
+    catalog: TopicCatalog, row: Subscription, *, sender_waits: bool = False
+) -> list[str]:
+    """Returns the names of a queue's settings that can lose the dead letters sent to it."""
+    settings = settings_with_policies(catalog, row)
+    rules = settings.rules or QueueRules()
+    limits = {
+        "message_ttl_ms": rules.message_ttl_ms,
+        "idle_expiry_ms": settings.idle_expiry_ms or rules.idle_expiry_ms,
+    }
+    if not (sender_waits and rules.rejects_overflow):
+        limits |= {"length_max": rules.length_max, "length_bytes_max": rules.length_bytes_max}
+    return [name for name, limit in limits.items() if limit is not None]

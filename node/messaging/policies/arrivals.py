@@ -8,16 +8,24 @@ As in impact.py, an estimate collects *questions* for the leaders of partitions,
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from node.base.rpc.call import Deadline
 from node.base.work.runners import PacedItems
-from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, Estimate, ImpactEstimator
+from node.delivery.dead_letters.targets import TargetFinder
+from node.messaging.policies.advice import target_warning
+from node.messaging.policies.estimate import Estimate
+from node.messaging.policies.impact import SHARED_QUESTIONS_MAX, ImpactEstimator
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies import matching, precedence
-from node.store.metadata.policies.queues import exclusive_values, subscription_values
+from node.store.metadata.policies.queues import (
+    exclusive_values,
+    settings_with_policies,
+    subscription_values,
+)
 from node.store.metadata.policies.subjects import queue_kind, queue_subject
 from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.topics.model import Subscription, Topic
@@ -42,9 +50,16 @@ class Backlog(NamedTuple):
 class ArrivalEstimator:
     """Returns each estimate as a PolicyImpact, like that of a change of policies."""
 
-    def __init__(self, catalog: TopicCatalog, estimator: ImpactEstimator) -> None:
+    def __init__(
+        self, catalog: TopicCatalog, estimator: ImpactEstimator, wall_ms: Callable[[], int]
+    ) -> None:
         self._catalog = catalog
         self._estimator = estimator
+        self._wall_ms = wall_ms
+
+    def _begin(self, before: TopicCatalog | None = None, *, is_passive: bool = False) -> Estimate:
+        after = PlannedCatalog(self._catalog, activates_copies=is_passive)
+        return Estimate(self._catalog, before, after, self._wall_ms(), is_passive)
 
     async def of_copies(
         self,
@@ -55,11 +70,13 @@ class ArrivalEstimator:
     ) -> pb.PolicyImpact:
         """Returns what hidden or read-only topics would lose once they are active. `numbers` yields
         `count` topics. With `expected`, only the effect of other policies is counted."""
-        policies = matching.policies_of(self._catalog)
-        before = None if expected is None else matching.PolicySet(expected)
-        estimate = self._estimator.begin(before, policies, is_passive=True)
-        if before is not None and not _may_remove_more(policies, before):
-            return estimate.impact
+        before = None
+        if expected is not None:
+            before = PlannedCatalog(self._catalog, activates_copies=True)
+            before.change_policies(list(before.policies.values()), expected)
+            if not _may_remove_more(*map(matching.policies_of, (self._catalog, before))):
+                return pb.PolicyImpact()
+        estimate = self._begin(before, is_passive=True)
         listing_deadline = Deadline(deadline.left_s() / 2)  # The other half is for the leaders.
         unexamined_topics = count
         shared_questions = 0
@@ -69,7 +86,7 @@ class ArrivalEstimator:
             unexamined_topics -= 1
             if (topic := self._catalog.topic(number)) is not None:
                 questions_before = len(estimate.questions)
-                await self._estimator.add_with_queues(estimate, topic)
+                await estimate.add_with_queues(topic)
                 if topic.is_shared:
                     shared_questions += len(estimate.questions) - questions_before
         if unexamined_topics > 0:
@@ -80,7 +97,7 @@ class ArrivalEstimator:
     async def of_ended_drain(self, numbers: Iterable[int], deadline: Deadline) -> pb.PolicyImpact:
         """Returns what is lost if the subscriptions that a drain has kept from expiring do so."""
         catalog = self._catalog
-        estimate = self._estimator.begin(None, matching.policies_of(catalog))
+        estimate = self._begin()
         async for row in PacedItems(map(catalog.subscription, numbers), matching.MATCHED_PER_TURN):
             topic = None if row is None else catalog.topic(row.topic)
             if row is None or topic is None:
@@ -90,22 +107,20 @@ class ArrivalEstimator:
             if expiry or (rules and rules.auto_delete):
                 request = PartitionImpactRequest(subscription_id=row.subscription_id)
                 request.limits.idle_expiry_ms = expiry.value if expiry else 0
-                resource = self._estimator.resource_of(topic, row)
-                resource.expires = True
-                estimate.ask(resource, topic, request)
+                estimate.ask(topic, row, request)
         await self._estimator.ask_leaders(estimate, deadline)
         return _concluded(estimate)
 
     async def of_backlogs(self, namespace: str, backlogs: Iterable[Backlog]) -> pb.PolicyImpact:
         """Returns what would be removed here, although the source would keep it, if nobody consumed
         the messages. Length limits remove nothing, because a drain waits for room."""
-        estimate = self._estimator.begin(None, matching.policies_of(self._catalog))
+        estimate = self._begin()
         async for backlog in PacedItems(backlogs, matching.MATCHED_PER_TURN):
             resource = pb.ResourceImpact(queue=backlog.name, is_partial=not backlog.messages)
-            is_dead_lettered = self._add_limits(estimate, resource, namespace, backlog)
+            is_dead_lettered = await self._add_limits(estimate, resource, namespace, backlog)
             if not resource.settings:
                 continue
-            estimate.resources.append(resource)
+            estimate.resources[backlog.name] = resource
             if is_dead_lettered:
                 resource.dead_lettered_messages = backlog.messages
             else:
@@ -113,11 +128,11 @@ class ArrivalEstimator:
                 resource.deleted_bytes = backlog.size
             # Even an empty queue may receive messages at the source. Dead letters are endangered
             # if they go to a queue with limits.
-            if not is_dead_lettered or resource in estimate.endangered:
+            if not is_dead_lettered or backlog.name in estimate.endangered:
                 estimate.impact.may_delete_data = True
         return estimate.concluded()
 
-    def _add_limits(
+    async def _add_limits(
         self, estimate: Estimate, resource: pb.ResourceImpact, namespace: str, backlog: Backlog
     ) -> bool:
         """Adds the settings that remove messages, and returns whether those become dead letters."""
@@ -131,7 +146,7 @@ class ArrivalEstimator:
         topic = None if row is None else catalog.topic(row.topic)
         if row is None or topic is None:  # The drain has yet to create the queue.
             subject = matching.Subject(namespace, backlog.name, queue_kind(config))
-            here = exclusive_values(config, estimate.after.matching(subject))
+            here = exclusive_values(config, matching.policies_of(catalog).matching(subject))
             if _expires_sooner(here, at_source):
                 resource.settings.append(_TTL)
             return "dead_letter_exchange" in here  # Its target is checked once the queue exists.
@@ -140,9 +155,19 @@ class ArrivalEstimator:
         is_sooner = _expires_sooner(here, at_source)
         if resource.settings or _TTL not in here:
             return False  # Retention makes no dead letters, and nothing expires without a TTL.
-        # Estimating a change from no settings to the present ones shows where expired messages go.
-        request = self._estimator.subscription_change(estimate, resource, topic, row, ({}, here))
-        is_dead_lettered = request is not None and request.keeps_expired
+        if exchange := here.get("dead_letter_exchange"):
+            routing_key = here.get("dead_letter_routing_key")
+            route = exchange.value, routing_key.value if routing_key else None
+            estimate.warn(target_warning(catalog, namespace, *route))
+        forecast = await self._estimator.forecast_unread(estimate, row)
+        if forecast.is_endangered:
+            estimate.endangered.add(backlog.name)
+        is_dead_lettered = settings_with_policies(catalog, row).gives_up_expired
+        if is_sooner:
+            is_dead_lettered &= forecast.kept > 0
+        else:  # The messages' own keys would decide at the source too, so any other queue suffices.
+            targets = TargetFinder(catalog).targets_of(row)
+            is_dead_lettered &= any(target != topic.name for target in targets)
         only_source_keeps_expired = "dead_letter_exchange" in at_source and not is_dead_lettered
         if is_sooner or only_source_keeps_expired:
             resource.settings.append(_TTL)
@@ -179,7 +204,7 @@ def _expires_sooner(here: precedence.Settings, there: precedence.Settings) -> bo
 
 def _concluded(estimate: Estimate) -> pb.PolicyImpact:
     """Returns the impact, without the expiry of empty queues, and with warnings only for a loss."""
-    for resource in estimate.resources:
+    for resource in estimate.resources.values():
         resource.expires &= resource.deleted_messages > 0
     impact = estimate.concluded()
     if not impact.may_delete_data:

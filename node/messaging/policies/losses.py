@@ -2,48 +2,34 @@
 
 These functions answer the questions of impact.py, and change nothing. A request has only the limits
 that become stricter. Each result names the settings that would remove something.
-
-A queue has not yet read the records from its `cursor` on. The unsettled records below the cursor
-are in *rows*, either `waiting` for a delivery or leased to a consumer. A row's `bits` has one bit
-for each of its records.
 """
 
 from __future__ import annotations
 
-import asyncio
-from fractions import Fraction
-from itertools import islice
-from typing import NamedTuple
-
-from node.base.records.ingest import FEATURES
-from node.base.work.steps import slices
-from node.delivery.queue.leader.queue_leader import QueueLeader
-from node.delivery.queue.scheduling.delay import wall_times_ms
-from node.messaging.policies.body_sizes import live_records, mean_body_size
+from cluster.interfaces import CorruptEntry, CorruptRow
+from node.base.work.runners import WorkPace
+from node.base.work.steps import Steps
+from node.messaging.policies.backlog import DEADLINE, EXPIRIES, TTL, BacklogScan
 from node.partition.mqtt_session import OFFLINE
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import Row, Waiting, below
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.read_only import stored_id
+from node.store.metadata.policies.precedence import values_of
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings, TtlPeriod
 from node.store.metadata.topics.topic_settings import settings_of_number
 from node.store.replica.local import LocalReplica
-from node.store.replica.rows import row_columns, row_features
 from node.store.replica.store import PartitionStore
-from node.v1.command_pb2 import Columns
-from node.v1.policies_pb2 import PartitionImpactRequest
+from node.v1.policies_pb2 import PartitionImpact, PartitionImpactRequest
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
-DEADLINE = "deadline"  # stands for the expiry of a message, stream or session among the settings
-_ROWS_PER_STEP = 2_000
-_BATCHES_PER_STEP = 256
-_RECORDS_PER_STEP = 10_000
-_STEPS_MAX = 40
+LENGTHS = ("length_max", "length_bytes_max")
+# The estimated work for finding a partition's removed messages, and again for reading them.
+WORK_US_MAX = 1_000_000
 
 
 def topic_losses(
     catalog: TopicCatalog, local: LocalReplica, limits: pb.PolicySettings
-) -> pb.ResourceImpact:
+) -> PartitionImpact:
     """Counts the records beyond a new retention. Raises NotLeader or CorruptRow."""
     store = local.store
     machine = local.store.machine
@@ -57,141 +43,122 @@ def topic_losses(
     if limits.retention_bytes:
         ends["retention_bytes"] = store.first_offset_within(limits.retention_bytes)
     ends = {
-        name: end for name, end in ends.items() if live_records(store, machine.first_offset, end)
+        name: end for name, end in ends.items() if _live_records(store, machine.first_offset, end)
     }
     end = max(ends.values(), default=machine.first_offset)
-    return pb.ResourceImpact(
+    return PartitionImpact(
         settings=ends,
-        deleted_messages=live_records(store, machine.first_offset, end),
+        deleted_messages=_live_records(store, machine.first_offset, end),
         deleted_bytes=max(0, store.stored_bytes() - store.stored_bytes(end)),
     )
 
 
-async def queue_losses(
-    local: LocalReplica, leader: QueueLeader, request: PartitionImpactRequest
-) -> pb.ResourceImpact:
-    """Counts what an active queue would lose. Sizes assume that all stored records are equally
-    large. Raises NotLeader or CorruptRow."""
-    store = local.store
-    queue = leader.queue
-    limits = request.limits
-    body_size = await _body_size(store, queue, limits)
-    mean_size = _mean_size(store, queue)
-    ready = leader.scheduler.ready_records
-    expired = 0
-    if limits.HasField("message_ttl_ms"):
-        end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
-        expired = min(ready, _unleased_below(store, queue, end))
-    losses = _losses(request, ready, expired, mean_size, body_size)
-    if request.drops_dead_letters:
-        _add_dead_letters(losses, queue, mean_size)
-    if limits.HasField("idle_expiry_ms") and not (queue.sessions or leader.supply.watchers):
-        _add_expiry(losses, queue.pending_records(store.machine.stable_offset), mean_size)
-    return losses
-
-
-def stream_deadline_losses(local: LocalReplica) -> pb.ResourceImpact | None:
+def stream_deadline_losses(local: LocalReplica) -> PartitionImpact | None:
     """Returns None unless the partition is a Redis stream whose deadline has passed."""
     store = local.store
     machine = local.store.machine
     if not 0 < machine.entries.expiry.committed_ms <= store.stamp().wall_time_ms:
         return None
-    return pb.ResourceImpact(
+    return PartitionImpact(
         settings=[DEADLINE],
-        deleted_messages=live_records(store, machine.first_offset, machine.next_offset),
+        deleted_messages=_live_records(store, machine.first_offset, machine.next_offset),
         deleted_bytes=store.stored_bytes(),
     )
 
 
-class _RecordCounts(NamedTuple):
-    aged: int  # expired by the new TTL
-    overdue: int  # expired only by their own deadline
-    delayed: int  # Their TTL has not begun.
+async def queue_losses(
+    local: LocalReplica,
+    queue: Queue,
+    settings: QueueSettings,
+    request: PartitionImpactRequest,
+    *,
+    is_used: bool,
+) -> PartitionImpact:
+    """Counts what a queue would lose, and lists its dead letters.
 
-
-async def passive_queue_losses(
-    catalog: TopicCatalog, local: LocalReplica, request: PartitionImpactRequest
-) -> pb.ResourceImpact:
-    """Works like `queue_losses` for a hidden or read-only queue, whose leases will all end."""
+    Raises NotLeader or CorruptRow.
+    """
     store = local.store
-    machine = local.store.machine
-    limits = request.limits
-    if (queue := machine.queues.get(stored_id(catalog, local, request.subscription_id))) is None:
-        return pb.ResourceImpact()
-    body_size = await _body_size(store, queue, limits)
-    now_ms = store.stamp().wall_time_ms
-    ttl_end = 0  # The records below this offset are older than the new TTL.
-    if limits.HasField("message_ttl_ms"):
-        ttl_end = store.offset_appended_at(now_ms - limits.message_ttl_ms + 1)
-    mean_size = _mean_size(store, queue)
-    pending = queue.pending_records(machine.stable_offset)
-    aged = live_records(store, queue.cursor, ttl_end)
-    in_rows = await _count_rows(queue, ttl_end, now_ms)
-    aged += in_rows.aged
-    overdue = 0
-    is_partial = False
-    if request.counts_deadlines:
-        unread, is_partial = await _overdue_from(store, max(ttl_end, queue.cursor), now_ms)
-        overdue = in_rows.overdue + unread
-    ready = max(0, pending - in_rows.delayed)
-    losses = _losses(request, ready, min(ready, aged + overdue), mean_size, body_size)
-    losses.is_partial = is_partial
-    if request.drops_dead_letters:
-        _add_dead_letters(losses, queue, mean_size)
-    if overdue and ready:
-        losses.settings.append(DEADLINE)
-        if not aged:  # `_losses` has attributed all expired messages to the TTL.
-            losses.settings.remove("message_ttl_ms")
-    if limits.HasField("idle_expiry_ms"):
-        _add_expiry(losses, pending, mean_size)
+    pending = queue.pending_records(store.machine.stable_offset)
+    scan = BacklogScan(local, queue, settings, _rules_of(request), request.counts_deadlines)
+    counts, is_exact = await _count_removed(scan, pending)
+    losses = _losses(request, counts)
+    losses.is_upper_bound = bool(counts) and (not is_exact or queue.leased_records > 0)
+    if request.drops_dead_letters and queue.dead_letter_records:
+        losses.settings.append("dead_letter_exchange")
+        if request.lists_letters:
+            losses.dead_lettered_messages += queue.dead_letter_records
+        else:
+            losses.deleted_messages += queue.dead_letter_records
+    if request.lists_letters and losses.dead_lettered_messages:
+        await _completes(_list_letters(scan, request))
+        losses.letters.extend(scan.letters.values())
+    if request.limits.HasField("idle_expiry_ms") and not is_used:
+        _add_expiry(losses, pending + queue.dead_letter_records)
     elif request.counts_deadlines and pending and _is_expired_session(store, queue):
-        _add_expiry(losses, pending, mean_size, DEADLINE)
+        _add_expiry(losses, pending, DEADLINE)
+    losses.message_bytes = round(_mean_size(store, queue))
+    losses.deleted_bytes = losses.deleted_messages * losses.message_bytes
     return losses
 
 
-async def _count_rows(queue: Queue, ttl_end: int, now_ms: int) -> _RecordCounts:
-    """Classifies the waiting and leased records. The new TTL expires those below `ttl_end`."""
-    aged = 0
-    overdue = 0
-    delayed = 0
-    rows: list[Row] = [*queue.waiting.values(), *queue.leases.values()]
-    for step_rows in slices(rows, _ROWS_PER_STEP):
-        for row in step_rows:
-            if isinstance(row, Waiting) and row.due_at_ms and not row.history.delivery_count:
-                delayed += row.bits.bit_count()
-                continue
-            aged_bits = below(row, ttl_end)
-            aged += aged_bits.bit_count()
-            if 0 < row.history.expires_at_ms <= now_ms:
-                overdue += (row.bits ^ aged_bits).bit_count()
-        await asyncio.sleep(0)
-    return _RecordCounts(aged, overdue, delayed)
+async def _count_removed(scan: BacklogScan, pending: int) -> tuple[dict[str, int], bool]:
+    """Returns how many messages each setting removes, and False if that is only a bound."""
+    store = scan.local.store
+    limits = scan.limits
+    aged_end = 0  # No later message is old enough to expire.
+    if limits.message_ttl_ms is not None:
+        aged_end = store.offset_appended_at(store.stamp().wall_time_ms - limits.message_ttl_ms + 1)
+    aged = _live_records(store, scan.queue.done_below, aged_end)
+    bounds = _upper_bounds(limits, pending, aged)
+    if not (bounds or (pending and scan.counts_deadlines)):
+        return {}, True
+    needs_all = limits.has_length_limit or scan.counts_deadlines
+    if await _completes(scan.find_removed(store.machine.stable_offset if needs_all else aged_end)):
+        removed = scan.removed.items()
+        return {name: sum(one.bits.bit_count() for one in found) for name, found in removed}, True
+    return {DEADLINE: pending} if DEADLINE in scan.removed else bounds, False
 
 
-async def _overdue_from(store: PartitionStore, offset: int, now_ms: int) -> tuple[int, bool]:
-    """Counts the local records whose own expiry has passed, in a bounded number of batches. Also
-    returns whether more are likely to follow."""
-    count = 0
-    offset = max(offset, store.machine.local_offset)
-    for _ in range(_STEPS_MAX):
-        batches = list(islice(store.index.local_rows(offset), _BATCHES_PER_STEP))
-        if not batches:
-            return count, False
-        decoded = 0
-        for batch in batches:
-            if row_features(batch) & FEATURES["ttl"]:
-                columns = Columns.FromString(row_columns(batch))
-                record_indexes = range(max(0, offset - batch.base_offset), batch.record_count)
-                expiries_ms = wall_times_ms(
-                    batch.append_time_ms, columns.expires_at_ms, columns.ttl_ms, record_indexes
-                )
-                count += sum(0 < at_ms <= now_ms for at_ms in expiries_ms)
-                decoded += len(record_indexes)
-            offset = batch.next_offset
-            if decoded >= _RECORDS_PER_STEP:
-                break
-        await asyncio.sleep(0)
-    return count, count > 0
+def _upper_bounds(limits: QueueRules, pending: int, aged: int) -> dict[str, int]:
+    """Returns the most that the limits can remove, if `aged` messages are older than the TTL."""
+    counts = {TTL: min(pending, aged)}
+    unexpired = pending - counts[TTL]
+    if limits.length_bytes_max is not None:
+        counts["length_bytes_max"] = unexpired
+    elif limits.length_max is not None:
+        counts["length_max"] = unexpired - limits.length_max
+    return {name: count for name, count in counts.items() if count > 0}
+
+
+def _list_letters(scan: BacklogScan, request: PartitionImpactRequest) -> Steps[None]:
+    if request.drops_dead_letters:
+        yield from scan.list_waiting()
+    for setting in scan.removed:
+        if _dead_letters(request, setting):
+            yield from scan.list_removed(setting)
+
+
+async def _completes(steps: Steps[None]) -> bool:
+    """Returns False if the work is too much, or needs records that this node cannot read now."""
+    pace = WorkPace()
+    left_us = WORK_US_MAX
+    try:
+        for cost_us in steps:
+            left_us -= cost_us
+            if left_us < 0:
+                return False
+            await pace.spend(cost_us)
+    except (CorruptRow, CorruptEntry):  # They are offloaded, or have just been consumed.
+        return False
+    return True
+
+
+def _rules_of(request: PartitionImpactRequest) -> QueueRules:
+    periods = (
+        TtlPeriod(one.until_ms, values_of(one, [TTL]).get(TTL)) for one in request.earlier_ttls
+    )
+    return QueueRules(earlier_ttls=tuple(periods), **values_of(request.limits, (TTL, *LENGTHS)))
 
 
 def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
@@ -204,89 +171,48 @@ def _is_expired_session(store: PartitionStore, queue: Queue) -> bool:
 
 def _mean_size(store: PartitionStore, queue: Queue) -> float:
     first = max(queue.done_below, store.machine.first_offset)
-    return store.stored_bytes(first) / max(1, live_records(store, first, store.machine.next_offset))
+    return store.stored_bytes(first) / max(
+        1, _live_records(store, first, store.machine.next_offset)
+    )
 
 
-async def _body_size(
-    store: PartitionStore, queue: Queue, limits: pb.PolicySettings
-) -> Fraction | None:
-    if not limits.HasField("length_bytes_max"):
-        return None
-    return await mean_body_size(store, queue.done_below)
-
-
-def exclusive_losses(info: QueueInfo, request: PartitionImpactRequest) -> pb.ResourceImpact:
-    """Counts what an exclusive queue would lose. The ages and sizes of its messages are unknown,
-    so a TTL or a byte limit is assumed to remove all of them."""
-    limits = request.limits
+def exclusive_losses(info: QueueInfo, request: PartitionImpactRequest) -> PartitionImpact:
+    """Returns the most that an exclusive queue would lose. Its messages are not read."""
     ready = info.ready_messages
-    expired = ready if limits.HasField("message_ttl_ms") else 0
-    losses = _losses(request, ready, expired, mean_size=0, body_size=None)
+    counts = _upper_bounds(_rules_of(request), ready, ready if request.limits.HasField(TTL) else 0)
+    losses = _losses(request, counts)
+    losses.is_upper_bound = bool(counts)
     losses.is_incomplete = not info.HasField("ready_messages")
-    if limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
-        _add_expiry(losses, ready + info.delayed_messages, 0)
+    if request.limits.HasField("idle_expiry_ms") and not (info.consumers or losses.is_incomplete):
+        _add_expiry(losses, ready + info.delayed_messages)
     return losses
 
 
-def _add_dead_letters(losses: pb.ResourceImpact, queue: Queue, mean_size: float) -> None:
-    """Counts the dead letters that still wait for their target as lost."""
-    if queue.dead_letter_records:
-        losses.settings.append("dead_letter_exchange")
-        losses.deleted_messages += queue.dead_letter_records
-        losses.deleted_bytes += round(queue.dead_letter_records * mean_size)
-
-
-def _add_expiry(
-    losses: pb.ResourceImpact, messages: int, mean_size: float, setting: str = "idle_expiry_ms"
-) -> None:
+def _add_expiry(losses: PartitionImpact, messages: int, setting: str = "idle_expiry_ms") -> None:
     """Counts the deletion of a queue, with all messages that have not left it as dead letters."""
     losses.settings.append(setting)
     losses.expires = True
     losses.deleted_messages = max(losses.deleted_messages, messages - losses.dead_lettered_messages)
-    losses.deleted_bytes = round(losses.deleted_messages * mean_size)
 
 
-def _losses(
-    request: PartitionImpactRequest,
-    ready: int,
-    expired: int,
-    mean_size: float,
-    body_size: Fraction | None,
-) -> pb.ResourceImpact:
-    """Returns the loss of the `expired` messages, and of the others beyond the length limits.
-
-    The stored `mean_size` stands in for an unknown `body_size`, which makes the result incomplete.
-    """
-    limits = request.limits
-    unexpired = ready - expired
-    counts = {"message_ttl_ms": expired}
-    if limits.HasField("length_max"):
-        counts["length_max"] = max(0, unexpired - limits.length_max)
-    if limits.HasField("length_bytes_max"):
-        if body_size is None:
-            fitting = int(limits.length_bytes_max / mean_size) if mean_size else 0
-        else:
-            fitting = limits.length_bytes_max // body_size if body_size else unexpired
-        counts["length_bytes_max"] = max(0, unexpired - fitting)
-    excess = max(counts.get("length_max", 0), counts.get("length_bytes_max", 0))
-    dead_lettered = expired if request.keeps_expired else 0
-    if request.keeps_excess:
-        dead_lettered += excess
-    deleted = expired + excess - dead_lettered
-    return pb.ResourceImpact(
-        settings=[name for name, count in counts.items() if count],
-        deleted_messages=deleted,
-        deleted_bytes=round(deleted * mean_size),
+def _losses(request: PartitionImpactRequest, counts: dict[str, int]) -> PartitionImpact:
+    dead_lettered = sum(count for name, count in counts.items() if _dead_letters(request, name))
+    return PartitionImpact(
+        settings=counts,
+        deleted_messages=sum(counts.values()) - dead_lettered,
         dead_lettered_messages=dead_lettered,
-        is_incomplete="length_bytes_max" in counts and body_size is None and unexpired > 0,
     )
 
 
-def _unleased_below(store: PartitionStore, queue: Queue, end: int) -> int:
-    """Counts the waiting records below an offset, except delayed ones, whose TTL has not begun."""
-    waiting = sum(
-        below(row, end).bit_count()
-        for row in queue.waiting.values()
-        if row.base_offset < end and (not row.due_at_ms or row.history.delivery_count)
-    )
-    return waiting + live_records(store, queue.cursor, end)
+def _dead_letters(request: PartitionImpactRequest, setting: str) -> bool:
+    """Returns whether the messages that a setting removes become dead letters."""
+    return request.keeps_expired if setting in EXPIRIES else request.keeps_excess
+
+
+def _live_records(store: PartitionStore, first: int, end: int) -> int:
+    """Returns how many of these offsets still have their records."""
+    if end <= first:
+        return 0
+    machine = store.machine
+    in_holes = machine.holes.above(first)[0] - machine.holes.above(end)[0]
+    return max(0, end - first - in_holes - machine.compacted.count(first, end))

@@ -9,7 +9,9 @@ When its queues pass to other policies, those *successors* inherit the history.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
@@ -24,6 +26,7 @@ from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import OPERATOR_POLICY_KIND, POLICY_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.checks import NAMESPACE_POLICIES_MAX, POLICIES_MAX, check_policy
 from node.store.metadata.policies.earlier_ttls import (
     changes_reach,
@@ -31,7 +34,7 @@ from node.store.metadata.policies.earlier_ttls import (
     keeps_history,
     record_earlier_ttls,
 )
-from node.store.metadata.policies.matching import PolicySet, policies_of, stored_policy
+from node.store.metadata.policies.matching import PolicySet, policies_of, policy_key, stored_policy
 from node.store.metadata.policies.scope import clear_scope
 from node.store.metadata.topics.names import escape
 from quorumq.v1 import policies_pb2 as pb
@@ -60,28 +63,18 @@ class PolicyService:
 
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
-        policy.target = policy.target or pb.POLICY_TARGET_ALL
-        clear_scope(policy)
-        check_policy(policy)
-        await self.router.ensure_cluster_version(features.POLICIES)
+        await self.prepare(policy)
         await self.objects.refresh(deadline)
-        policy.matching = await self._storable_matching(policy)
         former = self._stored(policy)
-        record_earlier_ttls(policy, former, self.wall_ms())
         old = former.settings if former else None
         await self.tiering.check_limits(old, policy.settings, "policy.settings")
-        self._refuse_if_full(policy)
-        successors = await self._successors(former, policy, deadline)
-        response = pb.SetPolicyResponse(
-            policy=policy,
-            existed=self._row_of(policy) is not None,
-            impact=await self._checked_impact(request, policy, [policy, *successors], deadline),
-        )
+        existed = self._row_of(policy) is not None
+        successors, impact = await self._check_change(request, policy, deadline)
         if not request.validate_only:
             await self._pass_on_history(policy, successors, deadline)
             await self.objects.write(partial(self._put, policy), deadline)
             await self.spread()
-        return response
+        return pb.SetPolicyResponse(policy=policy, existed=existed, impact=impact)
 
     async def delete(
         self, request: pb.DeletePolicyRequest, deadline: Deadline
@@ -94,13 +87,47 @@ class PolicyService:
             raise RequestRefused("NO_LEADER", "the controller does not answer")
         if self._row_of(named) is None:
             return pb.DeletePolicyResponse()
-        successors = await self._successors(self._stored(named), None, deadline)
-        impact = await self._checked_impact(request, named, successors, deadline)
+        successors, impact = await self._check_change(request, named, deadline)
         if not request.validate_only:
             await self._pass_on_history(named, successors, deadline)
             await self.objects.delete(partial(self._row_of, named), deadline)
             await self.spread()
         return pb.DeletePolicyResponse(existed=True, impact=impact)
+
+    async def prepare(self, policy: pb.Policy) -> None:
+        """Checks the policy of a request, and fills in its defaults."""
+        policy.target = policy.target or pb.POLICY_TARGET_ALL
+        clear_scope(policy)
+        check_policy(policy)
+        await self.router.ensure_cluster_version(features.POLICIES)
+        policy.matching = await self._storable_matching(policy)
+
+    async def plan(
+        self,
+        catalog: PlannedCatalog,
+        policy: pb.Policy,
+        now_ms: int,
+        deadline: Deadline,
+        *,
+        deletes: bool = False,
+    ) -> list[pb.Policy]:
+        """Sets or deletes a prepared policy in a planned catalog, and gives it its history. Returns
+        the successors."""
+        former = catalog.policies.get(policy_key(policy))
+        if former is None and not deletes:
+            _refuse_if_full(catalog.policies.values(), policy)
+        record_earlier_ttls(policy, former, now_ms)
+        catalog.change_policies([policy], [] if deletes else [policy])
+        await asyncio.sleep(0)  # A plan may have many policies.
+        if former is None or not changes_reach(former, None if deletes else policy):
+            return []
+        search_deadline = Deadline(deadline.left_s() / 4)  # The estimate and the change follow.
+        found = await ttl_successors(catalog, former, policies_of(catalog), search_deadline)
+        successors = deepcopy(found)
+        for successor in successors:
+            inherit(successor, former, now_ms)
+        catalog.change_policies((), successors)
+        return successors
 
     async def _storable_matching(self, policy: pb.Policy) -> pb.PolicyMatching:
         """Returns the matching rule to store. It is UNSPECIFIED while older nodes know no other."""
@@ -112,40 +139,28 @@ class PolicyService:
             return pb.POLICY_MATCHING_UNSPECIFIED
         return policy.matching or pb.POLICY_MATCHING_NATIVE
 
-    async def _checked_impact(
+    async def _check_change(
         self,
         request: pb.SetPolicyRequest | pb.DeletePolicyRequest,
-        replaced: pb.Policy,
-        added: list[pb.Policy],
+        policy: pb.Policy,
         deadline: Deadline,
-    ) -> pb.PolicyImpact | None:
-        """Estimates the effect of replacing one policy with `added`, and refuses a loss of data.
-        With `validate_only` it refuses nothing. Otherwise `allow_data_loss` skips the estimate."""
+    ) -> tuple[list[pb.Policy], pb.PolicyImpact | None]:
+        """Returns the successors and the impact of a request, and refuses a loss of data. With
+        `validate_only` it refuses nothing. Otherwise `allow_data_loss` skips the estimate."""
+        planned = PlannedCatalog(self._catalog)
+        now_ms = self.wall_ms()
+        deletes = isinstance(request, pb.DeletePolicyRequest)
+        successors = await self.plan(planned, policy, now_ms, deadline, deletes=deletes)
         if request.allow_data_loss and not request.validate_only:
-            return None
-        before = policies_of(self._catalog)
-        after = _changed(before, replaced, added)
-        # Half of the time is left for the change itself.
-        impact = await self.estimator.estimate(
-            replaced.namespace, before, after, Deadline(deadline.left_s() / 2)
-        )
+            return successors, None
+        half = Deadline(deadline.left_s() / 2)  # The rest is for the change itself.
+        estimate = await self.estimator.estimate(planned, [policy.namespace], now_ms, half)
+        impact = estimate.concluded()
         if not request.validate_only:
             refuse_data_loss(impact, "this change")
-        if isinstance(request, pb.SetPolicyRequest):
-            impact.warnings.extend(policy_warnings(replaced, self._catalog.active_machine_count()))
-        return impact
-
-    async def _successors(
-        self, former: pb.Policy | None, policy: pb.Policy | None, deadline: Deadline
-    ) -> list[pb.Policy]:
-        """Returns the TTL policies that inherit the queues of `former`, with their new history."""
-        if former is None or not changes_reach(former, policy):
-            return []
-        after = _changed(policies_of(self._catalog), former, [policy] if policy else [])
-        search_deadline = Deadline(deadline.left_s() / 4)  # The estimate and the change follow.
-        candidates = await ttl_successors(self._catalog, former, after, search_deadline)
-        updated = (self._with_inherited_history(candidate, former) for candidate in candidates)
-        return [successor for successor in updated if successor is not None]
+        if not deletes:
+            impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
+        return successors, impact
 
     async def _pass_on_history(
         self, former: pb.Policy, successors: list[pb.Policy], deadline: Deadline
@@ -183,26 +198,21 @@ class PolicyService:
         value = policy.SerializeToString(deterministic=True)
         if row is not None and row.value == value and not self._catalog.mirrors_of(row):
             return None
-        self._refuse_if_full(policy)
+        if row is None:
+            _refuse_if_full(policies_of(self._catalog).policies, policy)
         kind, name = identity_of(policy)
         return PutObject.over(row, kind, name, value, request_id)
 
-    def _refuse_if_full(self, policy: pb.Policy) -> None:
-        policies = policies_of(self._catalog).policies
-        in_namespace = sum(other.namespace == policy.namespace for other in policies)
-        for holder, count, limit_name, limit in (
-            ("the cluster", len(policies), "policies", POLICIES_MAX),
-            ("the namespace", in_namespace, "namespace_policies", NAMESPACE_POLICIES_MAX),
-        ):
-            if count >= limit and self._row_of(policy) is None:
-                text = f"{holder} has {limit} policies, the maximum"
-                raise RequestRefused("QUOTA", text, limit=(limit_name, limit))
 
-
-def _changed(before: PolicySet, removed: pb.Policy, added: list[pb.Policy]) -> PolicySet:
-    replaced = {identity_of(one) for one in (removed, *added)}
-    kept = (one for one in before.policies if identity_of(one) not in replaced)
-    return PolicySet([*kept, *added], before)
+def _refuse_if_full(policies: Collection[pb.Policy], new: pb.Policy) -> None:
+    in_namespace = sum(other.namespace == new.namespace for other in policies)
+    for holder, count, limit_name, limit in (
+        ("the cluster", len(policies), "policies", POLICIES_MAX),
+        ("the namespace", in_namespace, "namespace_policies", NAMESPACE_POLICIES_MAX),
+    ):
+        if count >= limit:
+            text = f"{holder} has {limit} policies, the maximum"
+            raise RequestRefused("QUOTA", text, limit=(limit_name, limit))
 
 
 def identity_of(policy: pb.Policy) -> tuple[str, str]:

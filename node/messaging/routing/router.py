@@ -27,6 +27,7 @@ from node.messaging.queues.transient.directory import (
     reply_target,
 )
 from node.messaging.routing.arguments import Pair, pairs_of
+from node.messaging.routing.dead_letter_headers import matched_headers
 from node.messaging.routing.hashing import HashMatcher, hashed_value
 from node.messaging.routing.matching import (
     BINDINGS_PER_STEP,
@@ -239,6 +240,15 @@ class ExchangeRouter:
         return self.cached(namespace, exchange, keys) or await self._work.run(
             self._route(namespace, exchange, keys, headers, record, steps_max)
         )
+
+    async def route_letter(
+        self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
+    ) -> Sequence[RoutedQueue]:
+        """Returns the queues of a dead letter, and none if the exchange is missing."""
+        route = await self.resolve(
+            namespace, exchange, keys, lambda: matched_headers(record), record=lambda: record
+        )
+        return () if route is None else route.destinations
 
     def _route(
         self,

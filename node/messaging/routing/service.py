@@ -20,7 +20,6 @@ from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.copies import CopySender, RoutedMessage
-from node.messaging.routing.dead_letter_headers import matched_headers
 from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.messaging.routing.topology import RoutingTopology
 from node.store.metadata.catalog_access import CatalogAccess
@@ -81,10 +80,7 @@ class RoutingCore:
             await self.barrier.catch_up(Deadline(HOLD_S))
         if exchange == ACTIVEMQ_ROUTE.exchange and record.subject == ACTIVEMQ_ROUTE.routing_key:
             await self._open_default_target(namespace)
-        route = await self.router.resolve(
-            namespace, exchange, keys, lambda: matched_headers(record), record=lambda: record
-        )
-        return () if route is None else route.destinations
+        return await self.router.route_letter(namespace, exchange, keys, record)
 
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]

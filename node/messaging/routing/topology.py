@@ -242,11 +242,7 @@ class RoutingTopology:
 
     def _checked_binding(self, row: StoredBinding) -> StoredBinding:
         """Validates a binding, and adds the subscription id of a replicated destination queue."""
-        kind = self._existing(row.namespace, row.source).kind
-        if kind is ExchangeKind.HEADERS:
-            check_match_mode(row.arguments)
-        elif kind is ExchangeKind.CONSISTENT_HASH:
-            check_weight(row.routing_key)
+        check_binding(self._existing(row.namespace, row.source).kind, row)
         if not row.queue_key:
             self._existing(row.namespace, row.destination)
         elif (queue := self._queues.get(row.queue_key)) is not None:
@@ -260,6 +256,14 @@ class RoutingTopology:
         if (row := self._catalog.exchange(namespace, name)) is None:
             raise no_exchange(namespace, name)
         return row
+
+
+def check_binding(kind: ExchangeKind, row: StoredBinding) -> None:
+    """Raises RequestRefused unless the binding suits an exchange of this kind."""
+    if kind is ExchangeKind.HEADERS:
+        check_match_mode(row.arguments)
+    elif kind is ExchangeKind.CONSISTENT_HASH:
+        check_weight(row.routing_key)
 
 
 def _bindings_to_drop(bindings: Iterable[int]) -> tuple[int, ...]:

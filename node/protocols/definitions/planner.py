@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 
 from node.api.provisioning.rules import difference
 from node.base.impact_text import described_loss
-from node.base.rpc.fan_out import for_each
+from node.base.rpc.fan_out import AT_ONCE_MAX, for_each
 from node.base.work.runners import WorkPace
 from node.base.work.steps import slices
 from quorumq import errors
@@ -71,6 +71,18 @@ class Change:
     requests: Sequence[Message] = ()
     # It also deletes the messages that arrive after `check`, so it always needs a confirmation.
     drops_storage: bool = False
+    # The part of the change that new resources depend on, in case the rest has to wait for them.
+    preparation: Change | None = None
+
+
+@dataclass(slots=True)
+class Schedule:
+    """Passes the order that a dry run has found to the real run."""
+
+    # The steps that wait until the new resources and bindings exist.
+    postponed: list[list[Item]] = field(default_factory=list)
+    prepared: set[Item] = field(default_factory=set)  # Their preparations do not wait.
+    losing: set[Item] = field(default_factory=set)  # They have a part in an announced loss.
 
 
 class Kind(ABC, Generic[T]):
@@ -105,6 +117,24 @@ class Planner:
     unchanged: Counter[str] = field(default_factory=Counter)  # by kind
     refusals: list[tuple[Item, Exception]] = field(default_factory=list)
     losses: list[tuple[Item, Loss]] = field(default_factory=list)
+    schedule: Schedule = field(default_factory=Schedule)
+    _postponed: dict[Item, list[Change]] = field(default_factory=dict)
+
+    def follow(self, schedule: Schedule) -> None:
+        """Makes the run hold back the postponed changes until `make_postponed`."""
+        self.schedule = schedule
+        self._postponed = {item: [] for step in schedule.postponed for item in step}
+
+    async def make_postponed(self, *, stops_at_refusal: bool) -> None:
+        async def make(item: Item) -> None:
+            for change in self._postponed.pop(item, ()):
+                await self.attempt(item, change)
+
+        for step in self.schedule.postponed:
+            if stops_at_refusal and not self.is_complete:
+                return
+            is_ordered = step[0].kind.endswith("policy")  # by priority
+            await for_each(step, make, 1 if is_ordered else AT_ONCE_MAX)
 
     @property
     def is_complete(self) -> bool:
@@ -153,14 +183,20 @@ class Planner:
             return False
 
     async def carry_out(self, item: Item, change: Change) -> bool:
-        """Returns False if the change is left out because it may delete messages."""
+        """Returns False if a real run leaves the change out because it may delete messages."""
         may_lose = self.may_lose(item)
+        if item in self._postponed:
+            will_follow = may_lose or item not in self.schedule.losing
+            if change.preparation and will_follow and item in self.schedule.prepared:
+                await change.preparation.run()
+            self._postponed[item].append(change)
+            return True
         # A real run needs no check if a loss is accepted anyway.
         if change.check is not None and (self.is_dry_run or not may_lose):
             loss = await change.check()
             if loss is not None:
                 self.losses.append((item, loss))
-                if not may_lose:
+                if not self.is_dry_run:
                     return False
         if not self.is_dry_run:
             await change.run()

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 
-from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX
+from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, STORAGE_FIELDS
 from node.protocols.amqp.arguments import exchange_declaration
 from node.protocols.definitions.planner import Change, Item, Kind, Loss, fixed_setting, loss_of, put
 from quorumq import errors, methods
@@ -49,9 +49,19 @@ class PolicyKind(Kind[Policy]):
             current.ClearField("earlier_ttls")  # The broker maintains this field itself.
         if current == wanted:
             return None
+        change = replace(self._storing(current, wanted), check=check)
+        given = wanted.settings.ListFields()
+        storage = {field.name: value for field, value in given if field.name in STORAGE_FIELDS}
+        if not storage:
+            return change
+        interim = deepcopy(wanted)
+        interim.settings.CopyFrom((current or Policy()).settings)
+        interim.settings.MergeFrom(policies_pb2.PolicySettings(**storage))
+        return replace(change, preparation=self._storing(current, interim))
+
+    def _storing(self, current: Policy | None, wanted: Policy) -> Change:
         store = partial(self.store, wanted, allow_data_loss=True)
-        request = policies_pb2.SetPolicyRequest(policy=wanted)
-        return put(current, wanted, store, check, requests=[request])
+        return put(current, wanted, store, requests=[policies_pb2.SetPolicyRequest(policy=wanted)])
 
     async def store(self, policy: Policy, **how: bool) -> policies_pb2.SetPolicyResponse:
         try:

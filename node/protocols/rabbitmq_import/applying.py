@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Protocol
 
 from node.api.names import is_given_prefix
@@ -19,6 +19,7 @@ from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.definitions.acl_order import replace_acls
+from node.protocols.definitions.ordering import schedule_changes
 from node.protocols.definitions.planner import (
     Conflict,
     Item,
@@ -94,12 +95,22 @@ class TopologyImporter:
             await self._refuse_during_upgrade()
             hosts = HostImporter(self.client.routing, self.plan, self.report, self._planner)
             await hosts.store_before_queues()
+            if planner is None and not self.is_dry_run:
+                await self._find_order()
             await self._import_topology()
             await hosts.store_after_queues()
             if self.plan.users or self.plan.permissions:
                 await self._import_permissions(await self._import_users())
         finally:
             self._fill_report()
+
+    async def _find_order(self) -> None:
+        """Makes a dry run if the plan has policies, which alone can change existing resources."""
+        if self.plan.policies or self.plan.own_policies:
+            trial = replace(self, report=ImportReport(), is_dry_run=True)
+            trial._planner = Planner(is_dry_run=True, may_lose=self._planner.may_lose)
+            await trial._import_topology()
+            self._planner.follow(trial._planner.schedule)
 
     async def _refuse_during_upgrade(self) -> None:
         """Raises FeatureNotEnabled if the plan grants a prefix like `orders.**` while older nodes
@@ -141,6 +152,10 @@ class TopologyImporter:
         queue_kind = DeclaredQueues(routing, self.report, self.redeclare)
         await planner.converge(queue_kind, queue_kind.by_key(queues), new_queues)
         await self._import_bindings(self._bindable(exchanges, queues))
+        if planner.is_dry_run:
+            await schedule_changes(routing, planner)
+        else:
+            await planner.make_postponed(stops_at_refusal=False)
 
     def _bindable(
         self, old_exchanges: Iterable[ExchangeInfo], old_queues: Iterable[QueueInfo]
@@ -231,7 +246,10 @@ class TopologyImporter:
         planner = self._planner
         for kind, count in planner.unchanged.items():
             report.count(kind, "unchanged", count)
+        left_out = {item for item, _ in planner.losses if not planner.may_lose(item)}
         for item, change in planner.changes:
+            if item in left_out:  # A dry run lists it nevertheless.
+                continue
             report.count(item.kind, "created" if change.outcome == "created" else "updated")
             if change.outcome == "removed":
                 report.note(ImportItem(*item), "This right ends, because the file lacks it.")

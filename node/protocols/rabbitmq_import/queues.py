@@ -7,6 +7,7 @@ nodes of earlier releases, and lets the name TOPIC::SUBSCRIPTION stand for an ex
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -15,11 +16,13 @@ from node.api.queues.arguments import before_stored_declarations, with_recorded
 from node.base.rpc.errors import RequestRefused
 from node.protocols.amqp.arguments import declared_arguments
 from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.definitions.ordering import planned_call, preview
 from node.protocols.definitions.planner import (
     Change,
     Kind,
     Loss,
     fixed_setting,
+    loss_of,
 )
 from node.protocols.rabbitmq_import.report import (
     ImportItem,
@@ -27,7 +30,7 @@ from node.protocols.rabbitmq_import.report import (
 )
 from quorumq import errors
 from quorumq.routing import Routing
-from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig, QueueInfo
+from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueInfo
 
 # Returns the change that gives an existing queue these arguments, if there is one.
 Redeclare = Callable[[QueueInfo], Awaitable[Change | None]]
@@ -63,7 +66,7 @@ class DeclaredQueues(Kind[QueueInfo]):
         current.policy.ClearField("priority_max")  # Nor can it state the priorities of JMS.
         if wanted.HasField("policy") and wanted.policy != current.policy:
             return Change(
-                "updated", declare, partial(self._risk, current, wanted.policy), requests=[request]
+                "updated", declare, partial(self._risk, current, request), requests=[request]
             )
         recorded = with_recorded(current.config, wanted.config, replaces=True)
         is_same = declared_arguments(recorded) == declared_arguments(current.config)
@@ -88,9 +91,11 @@ class DeclaredQueues(Kind[QueueInfo]):
             advice = "If a node runs an older version, upgrade it and import again."
             self.report.note(item, "Its arguments do not read back as given.", advice)
 
-    async def _risk(self, current: QueueInfo, policy: QueueConfig) -> Loss | None:
-        """Only stored policies have an estimate, so any lower limit counts as a risk."""
-        if not lowers_limits(current.policy, policy):
+    async def _risk(self, current: QueueInfo, request: DeclareQueueRequest) -> Loss | None:
+        """A node of an earlier release has no preview, so any lower limit counts as a risk."""
+        with suppress(errors.FeatureNotEnabled):
+            return loss_of((await preview(self.routing, [planned_call(request)])).impact)
+        if not lowers_limits(current.policy, request.policy):
             return None
         queue = await self.routing.get_queue(current.name, namespace=current.namespace)
         if not (held := queue.ready_messages + queue.delayed_messages):

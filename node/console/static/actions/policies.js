@@ -243,9 +243,10 @@ export async function applyOrAsk(change, impact, name, success) {
 function impactLines(impact) {
   const { deleted_messages, deleted_bytes, expiring_queues, resources, warnings } = impact;
   const isPartial = impact.incomplete_resources > 0 || resources.some((it) => it.is_partial);
-  const bound = isPartial ? "at least " : "";
+  const upper = resources.some((it) => it.is_upper_bound) ? "up to " : "";
+  const bound = isPartial ? "at least " : upper;
   const amount = `${plural(deleted_messages, "message")} (${bound || "about "}${size(deleted_bytes)})`;
-  const total = isPartial ? `It deletes at least ${amount}` : `In all, it deletes ${amount}`;
+  const total = bound ? `It deletes ${bound}${amount}` : `In all, it deletes ${amount}`;
   const queues = plural(expiring_queues, "queue");
   const expiring = expiring_queues ? ` and lets ${bound}${queues} expire` : "";
   return [

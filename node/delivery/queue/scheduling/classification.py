@@ -27,7 +27,7 @@ from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
 from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.delivery.queue.scheduling.expiry import declared_expiries_ms
 from node.delivery.queue.scheduling.ready_rows import tenants_of
-from node.delivery.queue.scheduling.terms import priority_max, priority_range
+from node.delivery.queue.scheduling.terms import priorities_of, priority_max, priority_range
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.log.redis_streams.index import row_ids
 from node.partition.commands import ADDRESSED
@@ -480,7 +480,7 @@ class Classifier:
             span.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
             due = [0] * len(places)
         keys = zip(
-            self._priorities(columns, places),
+            priorities_of(columns, places, self._settings),
             [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
             self._expiries_ms(stored, columns, places, now_ms),
             self._tenants(stored, places),
@@ -492,15 +492,6 @@ class Classifier:
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
             span.add(SchedulingKey(*key), group_bits)
-
-    def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
-        priorities = columns.priorities
-        highest = priority_max(self._settings)
-        if not (priorities and highest):
-            return bytes(len(places))  # all zeros
-        if self._settings.high_priority_from:
-            return [highest if priorities[place] >= highest else 0 for place in places]
-        return [min(priorities[place], highest) for place in places]
 
     def _expiries_ms(
         self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int

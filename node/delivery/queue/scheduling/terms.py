@@ -6,6 +6,7 @@ which store both. If a whole batch shares them, its leases carry the terms, and 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.base.records.compression import COMPRESSED
@@ -32,6 +33,19 @@ def priority_max(settings: QueueSettings) -> int:
     if settings.rules and settings.is_declared:
         return settings.rules.priority_max or settings.high_priority_from
     return ADAPTED_PRIORITY_MAX
+
+
+def priorities_of(
+    columns: Columns, places: Sequence[int], settings: QueueSettings
+) -> Sequence[int]:
+    """Returns the priorities that these records of a batch have in the queue."""
+    priorities = columns.priorities
+    highest = priority_max(settings)
+    if not (priorities and highest):
+        return bytes(len(places))  # all zeros
+    if settings.high_priority_from:
+        return [highest if priorities[place] >= highest else 0 for place in places]
+    return [min(priorities[place], highest) for place in places]
 
 
 def priority_range(batch_features: int, columns: bytes, settings: QueueSettings) -> tuple[int, int]:

@@ -81,7 +81,9 @@ class TtlReview:
     def configure(self, settings: QueueSettings) -> None:
         """Begins a review of all rows if a policy has set, changed or removed the TTL."""
         is_by_policy = "message_ttl_ms" in settings.by_policy
-        if settings.message_ttl_ms != self._ttl_ms and (is_by_policy or self._is_by_policy):
+        old, new = (rules.earlier_ttls if rules else () for rules in (self._rules, settings.rules))
+        has_changed = settings.message_ttl_ms != self._ttl_ms or old != new
+        if has_changed and (is_by_policy or self._is_by_policy):
             self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, _Scope.EXACT))
             self._may_find_expired = True
             self._changed_at_offset = self._reader.store.machine.next_offset

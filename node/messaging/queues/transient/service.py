@@ -44,6 +44,7 @@ from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.earlier_ttls import keeps_expiries
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, values_of
 from node.store.metadata.policies.queues import exclusive_config
@@ -89,11 +90,8 @@ class _PolicyUpdates:
         matched = policies_of(self._catalog).matching(
             queue.target.subject(self._catalog, queue.declared)
         )
-        with_ttl = [
-            policy for policy in matched if policy and policy.settings.HasField("message_ttl_ms")
-        ]
-        keeps_expiries = bool(with_ttl) and all(policy.earlier_ttls for policy in with_ttl)
-        queue.configure(*exclusive_config(queue.declared, matched), keeps_expiries=keeps_expiries)
+        config, retry_delays_ms = exclusive_config(queue.declared, matched)
+        queue.configure(config, retry_delays_ms, keeps_expiries=keeps_expiries(matched))
 
     def _catalog_changed(self) -> None:
         if self._held and self._applied_changes != self._catalog.policy_changes:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple
 
-from node.store.metadata.policies.matching import PolicySet, Subject, matched_kinds
+from node.store.metadata.policies.matching import Matched, PolicySet, Subject, matched_kinds
 from node.store.metadata.policies.patterns import compile_pattern
 from node.store.metadata.topics.subscription_settings import TtlPeriod
 from quorumq.v1 import policies_pb2 as pb
@@ -94,19 +94,10 @@ def ttl_periods(
     return tuple(periods)
 
 
-def spares_backlog(before: PolicySet, after: PolicySet, subject: Subject) -> bool:
-    """Returns whether a change of policies gives the queue a TTL only for later messages."""
-    change_times_ms = [
-        version.until_ms
-        for policy in filter(None, after.matching(subject))
-        for version in policy.earlier_ttls
-        if version.until_ms not in before.ttl_changes_ms
-    ]
-    if not change_times_ms:
-        return False
-    ttl_before_ms = _ttl_at_ms(_histories(before, subject), at_ms=inf)
-    backlog_ttl_ms = _ttl_at_ms(_histories(after, subject), at_ms=min(change_times_ms))
-    return backlog_ttl_ms >= ttl_before_ms
+def keeps_expiries(matched: Matched) -> bool:
+    """Returns whether the messages of an exclusive queue keep their expiry under new policies."""
+    with_ttl = [policy for policy in matched if policy and _ttl_ms(policy.settings) < inf]
+    return bool(with_ttl) and all(policy.earlier_ttls for policy in with_ttl)
 
 
 def _histories(policies: PolicySet, subject: Subject) -> list[_History]:

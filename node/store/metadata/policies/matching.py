@@ -97,10 +97,6 @@ class PolicySet:
         self._fields = {
             field.name for policy in self.policies for field, _ in policy.settings.ListFields()
         }
-        # When the TTLs of these policies have changed; see earlier_ttls.py.
-        self.ttl_changes_ms = {
-            version.until_ms for policy in self.policies for version in policy.earlier_ttls
-        }
         earlier_since = earlier._since if earlier else {}
         for policy in self.policies:
             self._add_rule(policy, earlier_since)
@@ -120,15 +116,8 @@ class PolicySet:
 
     def without(self, others: PolicySet) -> PolicySet:
         """Returns the policies that are missing from the other set, or differ there."""
-        by_name = {
-            (policy.namespace, policy.is_operator, policy.name): policy
-            for policy in others.policies
-        }
-        return PolicySet(
-            policy
-            for policy in self.policies
-            if by_name.get((policy.namespace, policy.is_operator, policy.name)) != policy
-        )
+        by_key = {policy_key(policy): policy for policy in others.policies}
+        return PolicySet(one for one in self.policies if by_key.get(policy_key(one)) != one)
 
     def sets(self, *fields: str) -> bool:
         """Returns whether any policy has one of these fields of PolicySettings."""
@@ -188,6 +177,10 @@ class PolicySet:
             from_former_on = ranked[bisect_left(ranked, boundary) :]
             rules = chain(newer_above, from_former_on)
         return next((rule.policy for rule in rules if rule.matches(subject)), None)
+
+
+def policy_key(policy: pb.Policy) -> tuple[str, bool, str]:
+    return policy.namespace, policy.is_operator, policy.name
 
 
 def matched_kinds(policy: pb.Policy) -> tuple[ResourceKind, ...]:

@@ -30,6 +30,7 @@ _LIMITS = (
     "ack_timeout_ms",
 )
 QUEUE_FIELDS = (*_LIMITS, "overflow", *DEAD_LETTER_FIELDS, "dead_letter_strategy")
+STORAGE_FIELDS = ("replication_factor", "placement", *TIERING_FIELDS)
 TOPIC_LIMITS = (*RETENTION_FIELDS, *TIERING_FIELDS)  # 0 means no limit.
 
 

@@ -14,6 +14,7 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.grpc.handlers import grpc_handlers, unlisted_client
 from node.v1.provisioning_pb2 import (
     CheckCallsRequest,
+    PreviewCallsRequest,
     PutResourceRequest,
     Resource,
 )
@@ -62,6 +63,8 @@ def random_request(descriptor, draw):
         return _resource_change(draw)
     if descriptor.name == "CheckCalls":
         return CheckCallsRequest(calls=[{"put_resource": _resource_change(draw), "creates": True}])
+    if descriptor.name == "PreviewCalls":
+        return PreviewCallsRequest(calls=[{"put_resource": _resource_change(draw)}])
     request = GetMessageClass(descriptor.input_type)()
     _fill(request, draw, descriptor.name, depth=0)
     return request

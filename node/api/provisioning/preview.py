@@ -1,0 +1,168 @@
+"""Implements PreviewCalls: builds the catalog that a series of calls leaves, and evaluates it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
+from node.api.exchanges.topology_listing import stored_exchange, with_arguments
+from node.api.provisioning import rules
+from node.api.provisioning.demands import declared_resource
+from node.api.provisioning.trial import CallTrial
+from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused, check_within
+from node.base.work.runners import PacedItems
+from node.messaging.policies.estimate import Estimate
+from node.messaging.policies.service import PolicyService
+from node.messaging.queues.replicated.directory import QueueDirectory
+from node.messaging.routing.topology import check_binding
+from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.planned import PlannedCatalog
+from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from node.store.metadata.topics.subscription_settings import stored
+from node.v1 import provisioning_pb2 as pb
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.policies_pb2 import Policy, PolicyImpact
+from quorumq.v1.queues_pb2 import DeclareQueueRequest
+
+_CALLS_PER_TURN = 20
+
+
+@dataclass(eq=False, repr=False)
+class CallPreview:
+    trial: CallTrial
+    policies: PolicyService
+
+    async def of_calls(
+        self, request: pb.PreviewCallsRequest, context: RequestContext
+    ) -> pb.PreviewCallsResponse:
+        check_within("calls", len(request.calls), 0, rules.PREVIEWED_CALLS_MAX)
+        deadline = Deadline(Deadline.of(context).left_s() / 2)
+        await self.policies.current(deadline)
+        plan = _Plan(self.policies, context, deadline)
+        async for call in PacedItems(request.calls, _CALLS_PER_TURN):
+            with suppress(RequestRefused):  # A refused call changes nothing.
+                await self.trial.authorize(call, context)
+                await plan.add(call)
+        estimate = await plan.estimate()
+        response = pb.PreviewCallsResponse(impact=estimate.concluded(), routes=estimate.routes)
+        for key, resource in estimate.affected().items():
+            response.resources.add(impact=resource, is_endangered=key in estimate.endangered)
+        return response
+
+    async def of_resource(self, wanted: pb.Resource, context: RequestContext) -> PolicyImpact:
+        plan = _Plan(self.policies, context, Deadline(Deadline.of(context).left_s() / 2))
+        plan.put_resource(wanted)
+        return (await plan.estimate()).concluded()
+
+
+class _Plan:
+    """Makes calls on a planned catalog. Its methods raise RequestRefused."""
+
+    def __init__(
+        self, policies: PolicyService, context: RequestContext, deadline: Deadline
+    ) -> None:
+        self._policies = policies
+        self._context = context
+        self._deadline = deadline
+        self._catalog = PlannedCatalog(policies.router.catalog)
+        self._present_queues = QueueDirectory(policies.router.catalog)
+        self._now_ms = policies.wall_ms()
+        self._namespaces: set[str] = set()  # in which the calls may affect any queue
+
+    async def estimate(self) -> Estimate:
+        estimate = await self._policies.estimator.estimate(
+            self._catalog, self._namespaces, self._now_ms, self._deadline
+        )
+        for resource in estimate.affected().values():
+            right = Permission(Action.DESCRIBE, resource.topic, resource.subscription or None)
+            if resource.topic and not self._context.has(right):  # Dead letters have led there.
+                resource.queue = resource.topic = resource.subscription = ""
+        return estimate
+
+    async def add(self, call: pb.PlannedCall) -> None:
+        catalog = self._catalog
+        context = self._context
+        name = call.WhichOneof("request") or ""
+        request = getattr(call, name)
+        match name:
+            case "put_resource":
+                rules.check_resource(request.resource)
+                self._enter(namespace_of(request.resource.topic))
+                self.put_resource(request.resource)
+            case "declare_queue":
+                self._enter(request.namespace)
+                self._declare_queue(request)
+            case "delete_queue":
+                key = context.queue_key(request.name, self._enter(request.namespace))
+                if queue := self._present_queues.get(key):
+                    catalog.drop(catalog.subscription_by_id(queue.subscription_id))
+            case "delete_subscription":
+                if topic := catalog.topic_by_name(context.qualify(request.topic)):
+                    catalog.drop(catalog.subscription_by_name(topic.number, request.name))
+            case "delete_topic":
+                catalog.drop(catalog.topic_by_name(context.qualify(request.name)))
+            case "declare_exchange":
+                wanted = stored_exchange(request, context)
+                current = catalog.exchange(self._enter(request.namespace), wanted.name)
+                catalog.put(current.declared_again(wanted) if current else wanted)
+            case "delete_exchange":
+                catalog.drop(catalog.exchange(self._enter(request.namespace), request.name))
+            case "bind":
+                for row in await with_arguments(request, context):
+                    if source := catalog.exchange(self._enter(row.namespace), row.source):
+                        check_binding(source.kind, row)
+                        catalog.put(row)
+            case "unbind":
+                self._enter(request.namespace)
+                for row in await with_arguments(request, context):
+                    catalog.drop(catalog.binding_by_identity.get(row.identity))
+            case "set_policy":
+                request.policy.namespace = self._enter(request.policy.namespace)
+                await self._policies.prepare(request.policy)
+                await self._policies.plan(catalog, request.policy, self._now_ms, self._deadline)
+            case "delete_policy":
+                named = Policy(name=request.name, is_operator=request.is_operator)
+                named.namespace = self._enter(request.namespace)
+                await self._policies.plan(
+                    catalog, named, self._now_ms, self._deadline, deletes=True
+                )
+
+    def put_resource(self, wanted: pb.Resource) -> None:
+        catalog = self._catalog
+        storage = wanted.storage.SerializeToString()
+        topic = catalog.topic_by_name(wanted.topic) or catalog.add_topic(wanted.topic, storage)
+        row = catalog.subscription_by_name(topic.number, wanted.subscription)
+        key = rules.key_of(wanted)
+        queue = self._present_queues.get(key) if wanted.queue else None
+        if not wanted.subscription or (queue and queue.owns_topic):
+            catalog.put(replace(topic, settings=storage))
+        if not wanted.subscription:
+            return
+        if row is None:
+            is_stream = wanted.delivery.kind == int(SubscriptionKind.STREAM)
+            kind = SubscriptionKind.STREAM if is_stream else SubscriptionKind.QUEUE
+            row = catalog.add_subscription(topic, wanted.subscription, kind)
+        catalog.put(replace(row, settings=stored(wanted.delivery)))
+        if wanted.queue and not (queue or catalog.object_by_name(QUEUE_KIND, key)):
+            catalog.add_queue(key, wanted.queue, topic, row)
+
+    def _declare_queue(self, request: DeclareQueueRequest) -> None:
+        """A repeated declaration can change only the queue's own policy."""
+        wanted = declared_resource(request, self._context)
+        queue = self._present_queues.get(wanted.topic)
+        row = self._catalog.subscription_by_id(queue.subscription_id) if queue else None
+        if row is None:
+            self.put_resource(wanted)
+        elif request.HasField("policy"):
+            config = SubscriptionConfig.FromString(row.settings)
+            config.policy.CopyFrom(request.policy)
+            self._catalog.put(replace(row, settings=stored(config)))
+
+    def _enter(self, given: str) -> str:
+        """Resolves the namespace of a call, and notes it for the estimate."""
+        namespace = self._context.resolve_namespace(given)
+        self._namespaces.add(namespace)
+        return namespace

@@ -1,0 +1,204 @@
+"""Finds the stored messages that new limits remove from a queue in one partition.
+
+Messages that consumers hold count too, because they return to the queue at a restart. The methods
+that return `Steps` yield the estimated microseconds of their work.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from math import inf
+from typing import NamedTuple
+
+from node.base.records.batches import records_of
+from node.base.records.compression import COMPRESSED
+from node.base.records.headers import with_headers
+from node.base.records.ingest import FEATURES
+from node.base.work.budget import BATCH_US, BYTES_PER_US, ROW_US, STORED_BATCH_US
+from node.base.work.steps import Steps, slices
+from node.delivery.dead_letters.conversion import death_reason
+from node.delivery.dead_letters.reading import next_batch
+from node.delivery.queue.scheduling.delay import wall_times_ms
+from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.delivery.queue.scheduling.terms import priorities_of
+from node.partition.offset_bits import bits_at, lowest, offsets_of
+from node.partition.queues.queue import Queue
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.store.replica.local import LocalReplica
+from node.store.replica.rows import row_bytes, row_columns, row_features
+from node.store.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+from node.v1.policies_pb2 import ExpectedLetters
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DEATH_REASON_MAXLEN, DeathReason
+from quorumq.v1.records_pb2 import Record
+
+TTL = "message_ttl_ms"
+DEADLINE = "deadline"  # stands for the expiry of a message, stream or session among the settings
+EXPIRIES = TTL, DEADLINE
+
+_READY = ""  # in place of the setting that removes a message
+_OWN_ATTRIBUTES = FEATURES["delay"] | FEATURES["ttl"] | FEATURES["priority"]
+_BATCHES_PER_STEP = 256
+_RECORDS_PER_STEP = 1_000
+# A distinct letter is charged for its routing and its transfer, which bounds the size of an answer.
+_LETTER_US = 50
+_LETTER_BYTES_PER_US = 4
+
+
+class Messages(NamedTuple):
+    """Selects records of one batch. Bit n stands for the record at index n."""
+
+    batch: RecordRow
+    bits: int
+    priority: int = 0
+
+
+@dataclass(eq=False)
+class BacklogScan:
+    """Applies `limits` to a queue that otherwise has `settings`. Reads raise CorruptRow, which
+    includes NotCached, or CorruptEntry."""
+
+    local: LocalReplica
+    queue: Queue
+    settings: QueueSettings
+    limits: QueueRules
+    counts_deadlines: bool  # Messages whose own expiry has passed count as removed.
+    removed: dict[str, list[Messages]] = field(default_factory=lambda: defaultdict(list))
+    letters: dict[tuple[bytes, int], ExpectedLetters] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._store = self.local.store
+        self._now_ms = self._store.stamp().wall_time_ms
+
+    def find_removed(self, end: int) -> Steps[None]:
+        """Fills `removed` from the messages below an offset, by the setting that removes them."""
+        ready: list[Messages] = []
+        for batch in self._batches(end):
+            yield BATCH_US
+            for setting, messages in (yield from self._classify(batch)):
+                (ready if setting == _READY else self.removed[setting]).append(messages)
+        ready.sort(key=lambda messages: -messages.priority)  # The head of the queue is first.
+        yield from self._evict(ready)
+
+    def list_removed(self, setting: str) -> Steps[None]:
+        """Adds the messages that a setting removes to `letters`."""
+        reason = DEATH_REASON_EXPIRED if setting in EXPIRIES else DEATH_REASON_MAXLEN
+        for messages in self.removed[setting]:
+            for record in (yield from self._read(messages)):
+                yield self._add_letter(record, reason)
+
+    def list_waiting(self) -> Steps[None]:
+        """Adds the dead letters that still wait for their target to `letters`."""
+        waiting = self.queue.dead_letters
+        numbers = range(waiting.first_number, waiting.next_number)
+        while batch := next_batch(self.local, waiting.values(), numbers, None):
+            numbers = range(batch[-1].number + 1, numbers.stop)
+            for letter in batch:
+                record = with_headers(letter.data, letter.row.headers)
+                yield STORED_BATCH_US + len(letter.data) // BYTES_PER_US
+                yield self._add_letter(record, death_reason(letter.row, self.settings))
+
+    def _batches(self, end: int) -> Iterator[RecordRow]:
+        offset = self.queue.done_below
+        while offset < end:
+            offset = max(offset, self._store.machine.first_offset)
+            page = list(islice(self._store.live_rows(offset), _BATCHES_PER_STEP))
+            yield from (batch for batch in page if batch.base_offset < end)
+            offset = page[-1].next_offset if page else end
+
+    def _classify(self, batch: RecordRow) -> Steps[list[tuple[str, Messages]]]:
+        """Divides a batch's unsettled messages into expired and ready ones."""
+        stored = self._store.machine.stored_bits(batch.base_offset, batch.record_count)
+        bits = stored and self.queue.settled.unsettled(batch.base_offset, stored)
+        if not bits:
+            return []
+        if not row_features(batch) & _OWN_ATTRIBUTES:  # The first record stands for all.
+            ((_, setting, _),) = self._states(batch, Columns(), [0])
+            return [(setting, Messages(batch, bits))]
+        columns = Columns.FromString(row_columns(batch))
+        groups = defaultdict(list)
+        for indexes in slices(list(offsets_of(0, bits)), _RECORDS_PER_STEP):
+            for index, setting, priority in self._states(batch, columns, list(indexes)):
+                groups[setting, priority].append(index)
+            yield ROW_US * len(indexes)
+        return [
+            (setting, Messages(batch, bits_at(group, batch.record_count), priority))
+            for (setting, priority), group in groups.items()
+        ]
+
+    def _states(
+        self, batch: RecordRow, columns: Columns, indexes: list[int]
+    ) -> Iterator[tuple[int, str, int]]:
+        """Yields each due record's index, the setting that expires it if any, and its priority."""
+        appended_ms = batch.append_time_ms
+        for index, due_ms, own_expiry_ms, expiry_ms, priority in zip(
+            indexes,
+            wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, indexes),
+            declared_expiries_ms(appended_ms, columns, indexes, None),
+            declared_expiries_ms(appended_ms, columns, indexes, self.limits.ttl_ms_of(appended_ms)),
+            priorities_of(columns, indexes, self.settings),
+            strict=True,
+        ):
+            if 0 < own_expiry_ms <= self._now_ms:
+                if self.counts_deadlines:
+                    yield index, DEADLINE, priority
+            elif 0 < expiry_ms <= self._now_ms:
+                yield index, TTL, priority
+            elif due_ms <= self._now_ms:
+                yield index, _READY, priority
+
+    def _evict(self, ready: list[Messages]) -> Steps[None]:
+        """Keeps messages from the tail of the queue until a limit is reached."""
+        limits = self.limits
+        room = inf if limits.length_max is None else limits.length_max
+        room_bytes = inf if limits.length_bytes_max is None else limits.length_bytes_max
+        needs_sizes = room_bytes < inf and (yield from _bytes_at_most(ready)) > room_bytes
+        for messages in reversed(ready):
+            yield ROW_US
+            count = messages.bits.bit_count()
+            kept = 0 if room_bytes < 0 else int(min(count, room))
+            if kept and needs_sizes:
+                newest = (yield from self._read(messages))[-kept:]
+                for record in reversed(newest):
+                    room_bytes -= len(record.value)
+                    kept -= room_bytes < 0
+            room -= kept
+            if kept < count:
+                setting = "length_bytes_max" if room_bytes < 0 else "length_max"
+                evicted = lowest(messages.bits, count - kept)
+                self.removed[setting].append(messages._replace(bits=evicted))
+
+    def _read(self, messages: Messages) -> Steps[list[Record]]:
+        encoded = records_of(self._store.batch(messages.batch))
+        yield STORED_BATCH_US + sum(map(len, encoded)) // BYTES_PER_US
+        records = []
+        for index in offsets_of(0, messages.bits):
+            if index < len(encoded):  # Otherwise it was consumed and compacted meanwhile.
+                records.append(Record.FromString(encoded[index]))
+            yield ROW_US
+        return records
+
+    def _add_letter(self, record: Record, reason: DeathReason) -> int:
+        """Returns the cost. No exchange or filter reads a body, so that is left out."""
+        body_bytes = len(record.value)
+        record.ClearField("value")
+        data = record.SerializeToString()
+        cost_us = ROW_US
+        if (letters := self.letters.get((data, reason))) is None:
+            letters = self.letters[data, reason] = ExpectedLetters(record=data, reason=reason)
+            cost_us += _LETTER_US + len(data) // _LETTER_BYTES_PER_US
+        letters.count += 1
+        letters.body_bytes += body_bytes
+        return cost_us
+
+
+def _bytes_at_most(ready: list[Messages]) -> Steps[float]:
+    """Returns a bound for the size of the bodies, without reading them."""
+    total = 0.0
+    for messages in ready:
+        total += inf if row_features(messages.batch) & COMPRESSED else row_bytes(messages.batch)
+        yield ROW_US
+    return total

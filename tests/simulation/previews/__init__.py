@@ -1,0 +1,1 @@
+"""Compares previews with what changes remove, in generated deployments on one node."""
