@@ -611,6 +611,10 @@ class Cluster:
         """Stores the replica's present state. See Checkpointer.checkpoint."""
         await self.host.checkpointer.checkpoint(group, freezing)
 
+    async def groups_without_room(self) -> list[int]:
+        """Waits for followers that this node's disk has held back since the last call."""
+        return await self.host.groups_without_room()
+
     def renew_checkpoint(self, group: Group) -> None:
         """Starts to rewrite a damaged checkpoint from memory."""
         self.host.checkpointer.renew(group)

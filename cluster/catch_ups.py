@@ -38,12 +38,14 @@ class CatchUp:
         self.reported_until = 0.0
         self.checkpoint_index = 0  # of the running or the successful fetch
         self.usage = group.snapshots.usage
+        self.kept_bytes = 0  # the pages that the running fetch leaves out
         self.credit_bytes = 0  # appended by the leader during the fetch, and exempt from the limit
 
     async def receive(self, chunk: CatchUpChunk, *, unless: Callable[[], bool]) -> None:
         """Counts a chunk, and waits until the limit allows it or `unless` returns True."""
         if chunk.meta is not None:
             self.checkpoint_index = chunk.meta.index
+            self.kept_bytes = self.usage.live_bytes() if chunk.is_difference else 0
         page_bytes = sum(len(name) + len(data) for name, data in chunk.segments)
         size = data_bytes(chunk.entries) + page_bytes
         self.usage.staged_bytes += page_bytes
@@ -58,9 +60,10 @@ class CatchUp:
             unpaid -= credit + part
 
     def fetch_ended(self, installed_index: int) -> None:
-        self.usage.staged_bytes = self.credit_bytes = 0
         if self.checkpoint_index != installed_index:
             self.checkpoint_index = 0
+            self.usage.deleted_bytes += self.usage.staged_bytes if self.kept_bytes else 0
+        self.usage.staged_bytes = self.credit_bytes = self.kept_bytes = 0
 
 
 class CatchUps:
@@ -128,7 +131,7 @@ class CatchUps:
         transfer.advance(lag.sent_bytes, added_bytes=lag.appended_bytes if is_running else 0)
         if lag.is_last:
             return
-        left_bytes = max(0, lag.missing_bytes - catch_up.usage.staged_bytes)
+        left_bytes = max(0, lag.missing_bytes - catch_up.usage.staged_bytes - catch_up.kept_bytes)
         transfer.total_bytes = transfer.done_bytes + left_bytes
         was_urgent, transfer.is_urgent = transfer.is_urgent, lag.is_urgent
         if lag.is_urgent and not was_urgent and catch_up.hurry is not None:

@@ -134,6 +134,7 @@ class Group:
         self.checkpoint_index = applied
         self.entries_since_checkpoint = self.bytes_since_checkpoint = 0
         self.checkpointing = False  # a checkpoint is being built or fetched
+        self.fetches_difference = False  # see interfaces.Differences
         self.gate: Callable[[bytes], None] | None = None  # may refuse a proposal by raising
         self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
         self.refused_index = 0  # the last entry rejected because of this node's disk
@@ -599,7 +600,8 @@ class Group:
     @property
     def reusable_index(self) -> int:
         """The index up to which a catch-up keeps this replica's own entries."""
-        return self.core.log.applied_index if self.machine.reuses_history else 0
+        is_reused = self.machine.differences is None or self.fetches_difference
+        return self.core.log.applied_index if is_reused else 0
 
     def install(self, batch: WriteBatch, meta: CheckpointMeta, restore: Callable[[], None]) -> bool:
         """Switches to a fetched checkpoint whose entries and segments are staged.

@@ -150,6 +150,7 @@ class Host:
             self._catch_ups,
             fetched_max=options.catch_ups_max,
             has_room=self._intake.has_room,
+            checkpoint=self.checkpointer.checkpoint,
             node_of=self.peers.node_of,
             installed=self._want,
             failed=self._stop_group,
@@ -600,6 +601,9 @@ class Host:
     async def repair_pages(self, group: Group, begin: bytes, end: bytes) -> bool:
         """Does the same for the entries and rows among the pages with begin <= name < end."""
         return await self._repairer.repair_pages(group, begin, end)
+
+    async def groups_without_room(self) -> list[int]:
+        return await self._intake.groups_without_room()
 
     async def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
         group = self.groups.get(request.group_id)

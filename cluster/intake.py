@@ -11,6 +11,7 @@ rejects records.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -35,6 +36,19 @@ class Intake:
         self._room_bytes_min = room_bytes_min
         self._is_full = False
         self._unchecked_bytes = 0  # what may still pass in this tick without a check of the disk
+        self._refused_groups: dict[int, None] = {}
+        self._has_refused = asyncio.Event()
+
+    async def groups_without_room(self) -> list[int]:
+        """Waits for groups that have been denied space since the last call, and returns them."""
+        await self._has_refused.wait()
+        self._has_refused.clear()
+        group_ids, self._refused_groups = self._refused_groups, {}
+        return list(group_ids)
+
+    def _note_refusal(self, group_id: int) -> None:
+        self._refused_groups[group_id] = None
+        self._has_refused.set()
 
     def tick(self) -> None:
         self._unchecked_bytes = 0
@@ -49,17 +63,26 @@ class Intake:
             self._unchecked_bytes -= entry.size
         if self._unchecked_bytes > 0:
             return True
-        if self.has_room(group.group_id):
+        if self._has_room(group.group_id):
             self._unchecked_bytes = 0 if self._is_full else _SMALL_APPEND_BYTES
             return True
-        if self._engine.room_bytes < self._room_bytes_min // 2:
-            return False
         size = sum(entry.size for entry in message.entries)
-        return size <= _SMALL_APPEND_BYTES or self._peers.need_full_disk(group.configuration.voters)
+        is_needed = size <= _SMALL_APPEND_BYTES or self._peers.need_full_disk(
+            group.configuration.voters
+        )
+        if is_needed and self._engine.room_bytes >= self._room_bytes_min // 2:
+            return True
+        self._note_refusal(group.group_id)
+        return False
 
     def has_room(self, group_id: int) -> bool:
         """Returns whether the group may write bulk data, such as a checkpoint. Raises
         StorageError."""
+        if not (has_room := self._has_room(group_id)):
+            self._note_refusal(group_id)
+        return has_room
+
+    def _has_room(self, group_id: int) -> bool:
         room, least = self._engine.room_bytes, self._room_bytes_min
         if not self._is_full and room < least:
             self._is_full = True

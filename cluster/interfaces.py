@@ -374,6 +374,59 @@ class FrozenState(Protocol):
         """Yields the segments changed since the previous freeze. Each step takes at most 5 ms."""
 
 
+class DifferenceTooLarge(Exception):
+    """A difference cannot be installed in one batch, so the replica needs a complete copy."""
+
+
+class OutgoingDifference(Protocol):
+    """What a replica with the checkpoint `base_index` lacks. The methods raise CorruptRow."""
+
+    base_index: int
+    page_bytes: int
+
+    def compare(self) -> Iterator[None]:
+        """Finds the difference in short steps, and estimates `page_bytes`."""
+
+    def pages(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields what the receiver needs in place of `SnapshotStore.pages`."""
+
+
+class IncomingDifference(Protocol):
+    """One attempt to fetch a difference, which calls the methods in this order.
+
+    It is valid only while both the applied index and the checkpoint are at `base_index`. The
+    methods raise CorruptRow or DifferenceTooLarge.
+    """
+
+    base_index: int
+    holdings: bytes
+
+    def survey(self) -> Iterator[None]:
+        """Deletes the pages of earlier attempts in short steps, and then sets `holdings`."""
+
+    def stage(self, batch: WriteBatch, fetched: Sequence[tuple[bytes, bytes]]) -> None:
+        """Takes the place of `SnapshotStore.stage_fetched`."""
+
+    def prepare(self, batch: WriteBatch) -> Iterator[None]:
+        """Adds deletions in short steps to a batch, which only an installation may write."""
+
+    def install(self, batch: WriteBatch, restore: Callable[[], None]) -> None:
+        """Wraps the result of `Machine.load`."""
+
+
+class Differences(Protocol):
+    """Spares a catch-up the pages that its receiver has.
+
+    Such a machine's pages refer to entries that another replica may have deleted. A complete copy
+    therefore keeps none of the receiver's entries, and no attempt reuses what another has staged.
+    """
+
+    def incoming(self, base_index: int) -> IncomingDifference: ...
+    def outgoing(
+        self, snapshot: EngineSnapshot, holdings: bytes, last_index: int
+    ) -> OutgoingDifference: ...
+
+
 class Machine(Protocol):
     """A deterministic state machine: the same entries in the same order produce the same state and
     replies on every replica."""
@@ -399,8 +452,8 @@ class Machine(Protocol):
         """Returns the index below which no entry holds a live record, as `freeze` would."""
 
     @property
-    def reuses_history(self) -> bool:
-        """Whether a catch-up may keep the entries that the replica has applied or staged."""
+    def differences(self) -> Differences | None:
+        """It is None unless the machine keeps records in its pages."""
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields (entry index, row key, row value) for the live derived rows of entries above
@@ -504,13 +557,15 @@ class Envelope:
 @dataclass(frozen=True, slots=True)
 class CatchUpRequest:
     """A request by `to_replica` for the checkpoint of `from_replica` and its untrimmed entries
-    above max(applied_index, staged_index)."""
+    above max(applied_index, staged_index). With `holdings`, it asks for a difference instead, which
+    a sender of an earlier release ignores."""
 
     group_id: int
     from_replica: int
     to_replica: int
     applied_index: int
     staged_index: int
+    holdings: bytes = b""
 
 
 @dataclass(slots=True)
@@ -519,6 +574,7 @@ class CatchUpChunk:
 
     It holds exactly one of: `meta` (first), ascending `entries` with their derived `rows`,
     `segments`, or `done` (last). The transport adds a CRC-32 to each chunk and rejects a mismatch.
+    `is_difference` and `size_bytes`, the estimated disk space of the stream, accompany `meta`.
     """
 
     meta: CheckpointMeta | None = None
@@ -526,6 +582,8 @@ class CatchUpChunk:
     rows: Sequence[tuple[bytes, bytes]] = ()
     segments: Sequence[tuple[bytes, bytes]] = ()
     done: bool = False
+    is_difference: bool = False
+    size_bytes: int = 0
 
 
 class Receiver(Protocol):

@@ -3,7 +3,8 @@
 The leader only requests it with InstallSnapshot; the lagging replica pulls the data. Entries are
 staged as they arrive. Committed entries are identical everywhere, so an interrupted fetch resumes
 where it stopped, from any replica. The checkpoint's segments are staged too, but each attempt
-fetches them again.
+fetches them again. A machine that keeps records in its pages fetches only the difference to its own
+checkpoint (`Differences` in interfaces.py), and starts that afresh in each attempt.
 
 When everything has arrived, one batch switches the log, the checkpoint and the machine, so a crash
 leaves either the old replica or the new one. A failed fetch is retried.
@@ -17,9 +18,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from functools import partial
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 
 from cluster.catch_ups import CatchUp, CatchUps
 from cluster.checkpointer import yield_until_writable
@@ -31,8 +33,11 @@ from cluster.interfaces import (
     CorruptEntry,
     CorruptPage,
     CorruptRow,
+    DifferenceTooLarge,
     Engine,
     EngineSnapshot,
+    IncomingDifference,
+    OutgoingDifference,
     PeerError,
     Transport,
     WriteBatch,
@@ -49,6 +54,16 @@ _FULL_PAUSE_S = 1.0  # between checks whether a full disk has space again
 # Rows are read ahead, because an entry read between two rows forces a new seek.
 _ROWS_PER_READ = 256
 _SEGMENT_BYTES = 256  # the fixed cost of a segment in a chunk, since pages are many and small
+_STEPS_PER_SLICE = 16  # of comparing or preparing a difference
+_APPLY_PAUSE_S = 0.02
+
+
+async def _run_steps(steps: Iterator[None], check: Callable[[], None] = lambda: None) -> None:
+    """Runs short steps in slices. `check` raises if they must not continue after a pause."""
+    for count, _ in enumerate(steps, 1):
+        if count % _STEPS_PER_SLICE == 0:
+            await asyncio.sleep(0)
+            check()
 
 
 class CatchUpServer:
@@ -91,14 +106,22 @@ class CatchUpServer:
         self._serving[is_urgent] += 1
         group.pinned.append(meta.index)
         try:
-            yield CatchUpChunk(meta=meta)
             above = max(request.applied_index, request.staged_index)
+            difference: OutgoingDifference | None = None
+            if request.holdings and (differences := group.machine.differences):
+                difference = differences.outgoing(snapshot, request.holdings, meta.index)
+                above = difference.base_index
+                await _run_steps(difference.compare())
+            size = difference.page_bytes if difference else group.snapshots.usage.live_bytes()
+            size += max(0, group.log.bytes_between(max(above + 1, meta.live_index), meta.index))
+            yield CatchUpChunk(meta=meta, is_difference=difference is not None, size_bytes=size)
             entries = self._entry_chunks(group, snapshot, above, meta.index)
             async with aclosing(entries) as chunks:
                 async for chunk in chunks:
                     yield chunk
                     await asyncio.sleep(0)
-            for chunk in self._segment_chunks(group, snapshot):
+            pages = difference.pages() if difference else group.snapshots.pages(snapshot)
+            for chunk in self._segment_chunks(chain(self._segments(group, snapshot), pages)):
                 yield chunk
                 await asyncio.sleep(0)
             yield CatchUpChunk(done=True)
@@ -153,11 +176,11 @@ class CatchUpServer:
             raise PeerError("CORRUPT", f"group {group.group_id}: live entry {index} is damaged")
         return entry
 
-    def _segment_chunks(self, group: Group, snapshot: EngineSnapshot) -> Iterator[CatchUpChunk]:
+    def _segment_chunks(self, segments: Iterator[tuple[bytes, bytes]]) -> Iterator[CatchUpChunk]:
         """Yields the checkpoint's segments and pages. Raises CorruptRow for a page."""
         part: list[tuple[bytes, bytes]] = []
         size = 0
-        for name, data in self._segments(group, snapshot):
+        for name, data in segments:
             part.append((name, data))
             size += len(data) + _SEGMENT_BYTES
             if size >= self._chunk_bytes:
@@ -173,7 +196,14 @@ class CatchUpServer:
         except CorruptRow as error:
             self._renew(group)
             raise PeerError("CORRUPT", str(error)) from error
-        yield from group.snapshots.pages(snapshot)
+
+
+@dataclass(slots=True)
+class _Attempts:
+    """Holds what one attempt of a catch-up leaves for the next."""
+
+    surveyed: IncomingDifference | None = None  # It has received nothing yet.
+    needs_complete_copy: bool = False
 
 
 class CatchUpFetcher:
@@ -193,6 +223,7 @@ class CatchUpFetcher:
         *,
         fetched_max: int,
         has_room: Callable[[int], bool],
+        checkpoint: Callable[[Group, Callable[[], None]], Awaitable[None]],
         node_of: Callable[[int], int],
         installed: Callable[[Group], None],
         failed: Callable[[Group, BaseException], None],
@@ -204,6 +235,7 @@ class CatchUpFetcher:
         self._slots = {is_urgent: asyncio.Semaphore(fetched_max) for is_urgent in (False, True)}
         self._waiting: dict[Group, asyncio.Timeout] = {}  # for a slot
         self._has_room = has_room
+        self._checkpoint = checkpoint
         self._node_of = node_of
         self._installed = installed
         self._failed = failed
@@ -225,13 +257,16 @@ class CatchUpFetcher:
     async def _fetch(self, group: Group) -> None:
         """Releases its slot between attempts, so that a dead sender blocks no other replica."""
         pause_s, logged = 0.1, ""
+        attempts = _Attempts()
         with self._catch_ups.fetching(group, partial(self._hurry, group)) as catch_up:
             while self._install_request(group) is not None:
-                if not self._has_room(group.group_id):
-                    await asyncio.sleep(_FULL_PAUSE_S)
-                    continue
                 try:
-                    await self._fetch_once(group, catch_up)
+                    await self._survey(group, attempts)
+                    if not self._has_room(group.group_id):
+                        self._discard_staged(group)
+                        await asyncio.sleep(_FULL_PAUSE_S)
+                        continue
+                    await self._fetch_once(group, catch_up, attempts)
                 except PeerError as error:
                     if logged != (logged := str(error)):  # A sender may be busy for hours.
                         logger.warning("group %d: catch-up: %s", group.group_id, error)
@@ -239,7 +274,27 @@ class CatchUpFetcher:
                     pause_s = min(2 * pause_s, 2.0)
                 except OF_ONE_GROUP as error:
                     self._failed(group, error)
-                self._discard_segments(group)
+                self._discard_staged(group)
+
+    async def _survey(self, group: Group, attempts: _Attempts) -> None:
+        """Prepares the request for a difference, if the machine can use one. Raises PeerError."""
+        if (differences := group.machine.differences) is None:
+            return
+        if attempts.surveyed and attempts.surveyed.base_index == group.applied_index:
+            return
+        while group.core.has_committed and group.failure is None:  # noqa: ASYNC110
+            await asyncio.sleep(_APPLY_PAUSE_S)  # A restarted replica is replaying its log.
+        await self._checkpoint(group, lambda: None)
+        difference = differences.incoming(group.checkpoint_index)
+        check = partial(self._check_base, group, difference)
+        check()
+        with suppress(CorruptRow):  # Without holdings, a complete copy replaces the damaged pages.
+            await _run_steps(difference.survey(), check)
+        attempts.surveyed = difference
+
+    def _check_base(self, group: Group, difference: IncomingDifference | None) -> None:
+        if difference and (group.failure or group.applied_index != difference.base_index):
+            raise PeerError("STALE", "the replica here has changed")
 
     async def _take_slot(self, group: Group, catch_up: CatchUp) -> asyncio.Semaphore:
         while True:
@@ -258,48 +313,57 @@ class CatchUpFetcher:
         if (waiting := self._waiting.pop(group, None)) is not None:
             waiting.reschedule(0)
 
-    def _discard_segments(self, group: Group) -> None:
-        """No attempt reuses them, and their pages may be all records of the group."""
+    def _discard_staged(self, group: Group) -> None:
+        """Deletes what no attempt reuses, which may be all records of the group."""
         if group.failure is None and not group.checkpointing:
             batch = self._engine.new_batch()
             group.snapshots.abandon(batch)
+            if group.log.staged_index and group.machine.differences:
+                group.log.unstage(batch)
             self._engine.write(batch)
 
     def _install_request(self, group: Group) -> InstallSnapshot | None:
         return group.core.install if group.failure is None else None
 
-    async def _fetch_once(self, group: Group, catch_up: CatchUp) -> None:
+    async def _fetch_once(self, group: Group, catch_up: CatchUp, attempts: _Attempts) -> None:
         slots = await self._take_slot(group, catch_up)
         try:
             if (install_request := self._install_request(group)) is None:
                 return
             if group.checkpointing:
                 raise PeerError("BUSY", "a checkpoint is being written here")
+            self._discard_staged(group)
             group.checkpointing = True
             try:
-                await self._receive(group, install_request, catch_up)
+                await self._receive(group, install_request, catch_up, attempts)
+            except (CorruptRow, DifferenceTooLarge) as error:
+                # Staged data was never acknowledged, so the next attempt can start again.
+                attempts.needs_complete_copy = True
+                code = "CORRUPT" if isinstance(error, CorruptRow) else "TOO_LARGE"
+                raise PeerError(code, f"what was fetched cannot be installed: {error}") from error
             finally:
+                group.fetches_difference = False
                 group.checkpointing = False
                 catch_up.fetch_ended(group.checkpoint_index)
         finally:
             slots.release()
 
     async def _receive(
-        self, group: Group, install_request: InstallSnapshot, catch_up: CatchUp
+        self, group: Group, install_request: InstallSnapshot, catch_up: CatchUp, attempts: _Attempts
     ) -> None:
         node_id = self._node_of(install_request.sender)
         if not node_id:
             raise PeerError(
                 "UNREACHABLE", f"nobody knows where replica {install_request.sender} is"
             )
-        if group.log.staged_index and not group.machine.reuses_history:
-            group.log.unstage(self._engine.open_batch())
+        difference = None if attempts.needs_complete_copy else attempts.surveyed
         request = CatchUpRequest(
             group_id=group.group_id,
             from_replica=install_request.sender,
             to_replica=group.replica_id,
             applied_index=group.reusable_index,
             staged_index=group.log.staged_index,
+            holdings=difference.holdings if difference else b"",
         )
         meta: CheckpointMeta | None = None
         staged_index = request.staged_index
@@ -307,16 +371,22 @@ class CatchUpFetcher:
             async for chunk in chunks:
                 if not self._is_wanted(group, staged_index):
                     return
+                self._check_base(group, difference)
                 if chunk.done:
                     if meta is None or meta.index < install_request.snapshot_index:
                         raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
-                    await self._switch(group, meta)
+                    await self._switch(group, meta, difference)
                     return
-                meta = chunk.meta or meta
-                self._stage(group, chunk)
+                if chunk.meta is not None:
+                    meta = chunk.meta
+                    difference = difference if chunk.is_difference else None
+                    group.fetches_difference = chunk.is_difference
+                elif difference:
+                    attempts.surveyed = None
+                self._stage(group, chunk, difference)
                 staged_index = group.log.staged_index
                 await catch_up.receive(chunk, unless=lambda: self._install_request(group) is None)
-                if chunk.segments or not group.machine.reuses_history:
+                if chunk.segments or group.machine.differences:
                     # These cannot resume, so wait rather than fail.
                     await yield_until_writable(self._engine)
                 else:
@@ -331,22 +401,24 @@ class CatchUpFetcher:
             raise PeerError("STALE", "what was fetched before was given up")
         return True
 
-    def _stage(self, group: Group, chunk: CatchUpChunk) -> None:
+    def _stage(
+        self, group: Group, chunk: CatchUpChunk, difference: IncomingDifference | None
+    ) -> None:
         """Writes a chunk to the staging area. Raises PeerError if the disk cannot take it."""
-        if chunk.entries and self._engine.pressure >= 1.0 and group.machine.reuses_history:
+        if chunk.entries and self._engine.pressure >= 1.0 and not group.machine.differences:
             raise PeerError("BUSY", "the disk here is behind")
         has_pages = chunk.segments and chunk.segments[-1][0].startswith(PAGE)
         if (chunk.entries or has_pages) and not self._has_room(group.group_id):
             raise PeerError("BUSY", "the disk here is nearly full; it goes on when there is room")
         batch = self._engine.new_batch()
-        if chunk.meta is not None:
-            # Left by an earlier fetch, perhaps of another checkpoint.
-            group.snapshots.abandon(batch)
         if chunk.entries:
             # Before `stage`, whose in-memory state a failure here would not undo.
             self._put_rows(group, batch, chunk.rows)
             group.log.stage(batch, chunk.entries)
-        group.snapshots.stage_fetched(batch, chunk.segments)
+        if difference:
+            difference.stage(batch, chunk.segments)
+        else:
+            group.snapshots.stage_fetched(batch, chunk.segments)
         self._engine.write(batch)
 
     def _put_rows(
@@ -364,21 +436,26 @@ class CatchUpFetcher:
                 raise PeerError("CORRUPT", f"a row came under {key.hex()}, where none lies")
             batch.put(key, value)
 
-    async def _switch(self, group: Group, meta: CheckpointMeta) -> None:
-        """Installs the staged checkpoint. Raises PeerError if it is corrupt, which is safe: staged
-        data was never acknowledged, and the next attempt starts again."""
+    async def _switch(
+        self, group: Group, meta: CheckpointMeta, difference: IncomingDifference | None
+    ) -> None:
+        """Installs the staged checkpoint. If it raises, the replica is unchanged."""
         staged_index = group.log.staged_index
-        loading = group.machine.load(meta, group.snapshots.staged())
-        try:
-            while (restore := next(loading)) is None:
+        batch = self._engine.new_batch()
+        if difference:
+            await _run_steps(
+                difference.prepare(batch), partial(self._check_base, group, difference)
+            )
+        for restore in group.machine.load(meta, group.snapshots.staged()):
+            if restore is None:
                 await asyncio.sleep(0)
-                if not self._is_wanted(group, staged_index):
-                    return
-            batch = self._engine.new_batch()
-            installed = group.install(batch, meta, restore)
-        except CorruptRow as error:
-            raise PeerError("CORRUPT", f"what was fetched is damaged here: {error}") from error
-        if installed:
+            if not self._is_wanted(group, staged_index):
+                return
+        assert restore is not None
+        self._check_base(group, difference)
+        if difference:
+            restore = partial(difference.install, batch, restore)
+        if group.install(batch, meta, restore):
+            self._engine.write(batch)
             logger.info("group %d: caught up to %d by a checkpoint", group.group_id, meta.index)
-        self._engine.write(batch)
         self._installed(group)

@@ -192,7 +192,9 @@ def decode_stream_request(data: bytes) -> list[Envelope]:
 def encode_chunk(chunk: CatchUpChunk) -> bytes:
     """Encodes a chunk as a CatchUpResponse."""
     _check_chunk(chunk)
-    response = pb.CatchUpResponse(done=chunk.done)
+    response = pb.CatchUpResponse(
+        done=chunk.done, is_difference=chunk.is_difference, size_bytes=chunk.size_bytes
+    )
     if (meta := chunk.meta) is not None:
         response.meta.index = meta.index
         response.meta.term = meta.term
@@ -226,6 +228,8 @@ def decode_chunk(data: bytes) -> CatchUpChunk:
         segments=[(segment.name, segment.data) for segment in response.segments],
         rows=[(row.name, row.data) for row in response.rows],
         done=response.done,
+        is_difference=response.is_difference,
+        size_bytes=response.size_bytes,
     )
     _check_chunk(chunk)
     return chunk
@@ -238,6 +242,7 @@ def encode_catch_up_request(request: CatchUpRequest) -> bytes:
         to_replica=request.to_replica,
         applied_index=request.applied_index,
         staged_index=request.staged_index,
+        holdings=request.holdings,
     ).SerializeToString()
 
 
@@ -253,6 +258,7 @@ def decode_catch_up_request(data: bytes) -> CatchUpRequest:
         request.to_replica,
         request.applied_index,
         request.staged_index,
+        request.holdings,
     )
 
 

@@ -84,8 +84,8 @@ class CatalogMachine:
         return self.applied_index + 1
 
     @property
-    def reuses_history(self) -> bool:
-        return True
+    def differences(self) -> None:
+        return None
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields nothing, because the checkpoint holds the whole catalog."""

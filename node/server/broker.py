@@ -30,6 +30,7 @@ from node.store.replica.attention import Attention
 from node.store.replica.clock import NodeTime
 from node.store.replica.instance_budget import InstanceBudget
 from node.store.replica.local import LocalReplica, LocalReplicas
+from node.store.replica.missed_trims import MissedTrims
 from node.store.replica.reconciler import ReplicaReconciler
 from node.store.replica.shared_store import SharedStore
 from node.store.replica.store import PartitionStore
@@ -165,6 +166,7 @@ class Broker:
         )
         self._tasks.start(compactor.run(), name="compaction")
         self._tasks.start(sweeper.run(), name="compaction-sweep")
+        self._tasks.start(MissedTrims(self.cluster, self.replicas).run(), name="missed trims")
 
     async def hand_over_leaderships(self, *, within_s: float) -> None:
         """Transfers every leadership that another node can take, for at most `within_s`."""

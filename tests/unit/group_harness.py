@@ -53,8 +53,8 @@ class ListMachine:
         return self.applied_index + 1
 
     @property
-    def reuses_history(self) -> bool:
-        return True
+    def differences(self) -> None:
+        return None
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
         return iter(())

@@ -18,7 +18,7 @@ them again. The others change only at a checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -34,6 +34,7 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
+from node.partition.cleanup.retention import BatchPlace
 from node.partition.commands import (
     Append,
     ChangeMqttSession,
@@ -43,6 +44,7 @@ from node.partition.commands import (
     OpenQueue,
     Stamp,
 )
+from node.partition.machine import PartitionMachine
 from node.partition.partial import PartialMachine
 from node.partition.state import FrozenPartition, UnknownFormat
 from node.store.replica.instance_index import InstanceIndex
@@ -73,6 +75,7 @@ _PARTIAL_COMMANDS = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, O
 UNSWEPT = b"x"
 
 Segment = tuple[bytes, bytes | None]  # a name and its data, or None for a deletion
+ReadPage = Callable[[bytes], bytes | None]
 
 
 def head_name(number: int) -> bytes:
@@ -111,9 +114,8 @@ class InstanceStore(PartitionStore):
     index: InstanceIndex
 
     def __init__(self, number: int, head: InstanceHead, pages: Pages, **arguments: Any) -> None:
-        self.saved: dict[bytes, bytes | None] = dict(zip(head.names, head.segments, strict=True))
-        self.saved.update(dict.fromkeys(head.paged_names))
-        read = partial(_paged_segment, number, pages)
+        self.saved = _saved_segments(head)
+        read = partial(_paged_segment, number, pages.get)
         machine = PartialMachine(head.applied_index, self.saved, read)
         super().__init__(is_only_partition=True, finished=_NO_ENTRIES, machine=machine, **arguments)
         self.number = number
@@ -248,11 +250,7 @@ class InstanceStore(PartitionStore):
         records = machine.count_records(0, machine.next_offset)
         if not records or (first := self.locate_batch(machine.first_offset)) is None:
             return 0
-        # This is an upper bound: each batch has at least one record, and takes one entry.
-        batches = min(records, machine.applied_index - first.entry_index + 1)
-        size = machine.stored_bytes_ever - first.start_bytes
-        copied_bytes = int(size * self.index.copied_share(first.base_offset))
-        return max(0, copied_bytes + batches * BATCH_OVERHEAD_BYTES)
+        return batch_page_bytes(machine, self.index, first)
 
     def set_leader_term(self, term: int) -> None:
         """Starts leading in `term`, or stops if it is 0."""
@@ -275,6 +273,16 @@ class InstanceStore(PartitionStore):
         for name, data in save_segments(self.number, frozen, self.saved, head):
             yield pages.add_frozen(name, data)
         yield pages.add_frozen(head_name(self.number), head.SerializeToString())
+
+
+def batch_page_bytes(machine: PartitionMachine, index: InstanceIndex, first: BatchPlace) -> int:
+    """Estimates the pages of an instance's batches from `first` on."""
+    records = machine.count_records(first.base_offset, machine.next_offset)
+    # This is an upper bound: each batch has at least one record, and takes one entry.
+    batches = min(records, machine.applied_index - first.entry_index + 1)
+    size = machine.stored_bytes_ever - first.start_bytes
+    copied_bytes = int(size * index.copied_share(first.base_offset))
+    return max(0, copied_bytes + batches * BATCH_OVERHEAD_BYTES)
 
 
 def state_bytes(saved: Mapping[bytes, bytes | None]) -> int:
@@ -314,11 +322,23 @@ def save_segments(
 def stored_segments(number: int, head: InstanceHead, pages: Pages) -> list[tuple[bytes, bytes]]:
     """Returns the name and data of all saved segments. Raises CorruptRow or UnknownFormat."""
     segments = list(zip(head.names, head.segments, strict=True))
-    return segments + [(name, _paged_segment(number, pages, name)) for name in head.paged_names]
+    return segments + [(name, _paged_segment(number, pages.get, name)) for name in head.paged_names]
 
 
-def _paged_segment(number: int, pages: Pages, name: bytes) -> bytes:
-    data: bytes | None = pages.get(segment_name(number, name))
+def saved_machine(number: int, head: InstanceHead, read_page: ReadPage) -> PartialMachine:
+    """Returns the state under a head, without loading the instance."""
+    read = partial(_paged_segment, number, read_page)
+    return PartialMachine(head.applied_index, _saved_segments(head), read)
+
+
+def _saved_segments(head: InstanceHead) -> dict[bytes, bytes | None]:
+    saved: dict[bytes, bytes | None] = dict(zip(head.names, head.segments, strict=True))
+    saved.update(dict.fromkeys(head.paged_names))
+    return saved
+
+
+def _paged_segment(number: int, read_page: ReadPage, name: bytes) -> bytes:
+    data = read_page(segment_name(number, name))
     if data is None:
         raise UnknownFormat(f"instance {number} lacks its segment {name!r}")
     return data

@@ -31,6 +31,7 @@ from node.store.replica.retained_entries import INDEX_MAX, Reference, Referrer, 
 from node.store.replica.rows import row_bytes
 from node.store.replica.shared_entries import command_in
 from node.store.storage import keys
+from node.store.storage.deleting import delete_all
 from node.store.storage.log_meta import seal, unseal
 from node.store.storage.record_index import RecordIndex, RecordRow
 
@@ -137,6 +138,14 @@ class InstanceIndex(RecordIndex):
         for offset in offsets:
             batch.delete(self._key(offset))
             batch.delete(self._command_key(offset))
+
+    def delete_bodies(self, batch: WriteBatch, first: int, end: int) -> bool:
+        """Works like `delete`, but keeps the rows. Returns whether there was anything to delete."""
+        has_references = any(self._reader.scan(*map(self._reference_key, (first, end))))
+        if has_references:
+            self._delete_references(batch, first, end)
+        copies = delete_all(self._reader, batch, self._command_key(first), self._command_key(end))
+        return has_references or copies > 0
 
     def delete_rows(self, batch: WriteBatch, rows: Sequence[RecordRow]) -> None:
         self.delete(batch, rows[0].base_offset, rows[-1].next_offset)

@@ -126,9 +126,12 @@ class RetainedEntries:
 
     def retain(self, batch: WriteBatch, entry: Entry) -> None:
         page = RetainedEntry(entry.index, entry.term, entry.size, self.referrers).encode()
-        batch.put(self._checkpoints.page_key(retained_name(entry.index)), seal(page))
+        self.put(batch, entry.index, seal(page))
         self.referrers = []
-        self.first_index = min(self.first_index, entry.index)
+
+    def put(self, batch: WriteBatch, index: int, sealed_page: bytes) -> None:
+        batch.put(self._checkpoints.page_key(retained_name(index)), sealed_page)
+        self.first_index = min(self.first_index, index)
 
     def release(self, first: int, end: int) -> None:
         """Notes that entries with first <= index < end may have lost references."""

@@ -20,7 +20,7 @@ from node.partition.commands import RecordsAppended
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bytes_of
 from node.store.replica import codec
-from node.store.storage.record_index import RecordRow
+from node.store.storage.record_index import OFFSET_MAX, RecordRow
 
 # A row's opaque columns begin with the bytes stored before its batch, its size and its features.
 _ROW_HEAD = struct.Struct("<QIQ")
@@ -97,6 +97,15 @@ def batch_due(row: RecordRow) -> BatchDue:
     if row_features(row) & FEATURES["delay"]:
         due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
     return BatchDue(row.base_offset, row.next_offset, due_at_ms)
+
+
+def trimmed_ranges(machine: PartitionMachine | None) -> list[tuple[int, int]]:
+    """Returns the first offset and the end of each range that a partition has trimmed. None stands
+    for a deleted partition."""
+    if machine is None:
+        return [(0, OFFSET_MAX)]
+    holes = [(hole.first_offset, hole.next_offset) for hole in machine.holes]
+    return [(0, machine.first_offset), *holes]
 
 
 def batch_place(

@@ -45,10 +45,12 @@ from node.partition.machine import PartitionMachine
 from node.partition.state import FrozenPartition
 from node.store.replica import codec, retained_entries
 from node.store.replica.copy_receipts import note_receipt
+from node.store.replica.differences import SharedDifferences, stored_heads
 from node.store.replica.instance import (
     InstanceStore,
     Segment,
     head_name,
+    saved_machine,
     segment_name,
     unswept_name,
 )
@@ -126,8 +128,7 @@ class SharedStore(PartitionStore):
     - `on_import` receives the id of an instance that was filled from an image (instance_images.py).
     """
 
-    # Another replica's pages may refer to an entry that this one has replaced by compacted copies.
-    reuses_history = False
+    differences: SharedDifferences
 
     def __init__(
         self,
@@ -157,6 +158,7 @@ class SharedStore(PartitionStore):
         self.pages.attach(checkpoints)
         self.sizes = InstanceSizes(self.pages)
         self.retained = RetainedEntries(reader, arguments["log"], checkpoints)
+        self.differences = SharedDifferences(reader, checkpoints, self.retained, self._adopt_state)
         self.transfers = RecentTransfers()
         self.recent = RecentIndexes()
         self._recoveries = 0  # the number of forced recoveries of the group
@@ -185,6 +187,7 @@ class SharedStore(PartitionStore):
         self._unsaved_commands = 0  # of entries for several instances
         self._changed: dict[int, InstanceStore] = {}
         self._deleted: list[tuple[int, InstanceStore | InstanceHead]] = []
+        self._freed_bytes: dict[tuple[int, int], int] = {}  # by `delete_bodies`, for each range
         checkpoints.usage.live_bytes = self.disk_bytes
 
     @property
@@ -200,6 +203,7 @@ class SharedStore(PartitionStore):
         unsaved = (self._saving | self._changed).values()
         growth = sum(store.disk_bytes() - store.saved_bytes for store in unsaved)
         deleted_bytes = sum(gone.saved_bytes for _, gone in self._deleted)
+        deleted_bytes += sum(self._freed_bytes.values())
         return max(0, self._saved_bytes + growth + self._imported_bytes - deleted_bytes)
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
@@ -444,6 +448,7 @@ class SharedStore(PartitionStore):
         )
         self._saved_bytes += self._imported_bytes
         self._imported_bytes = 0
+        self._freed_bytes = {}
         self._saving = self._changed
         self._changed = {}
         self._loads = 0
@@ -484,16 +489,19 @@ class SharedStore(PartitionStore):
         self.retained.reset()
         self.transfers = RecentTransfers(meta.index if meta else 0)
         self.recent = RecentIndexes()
-        state = SharedGroupState.FromString(self.pages.get(STATE) or b"")
-        self._saved_bytes = state.saved_bytes
+        self._adopt_state(SharedGroupState.FromString(self.pages.get(STATE) or b""))
         self._imported_bytes = 0
-        self.awake = dict.fromkeys(state.awake)
-        self._recoveries = state.recoveries
-        self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
+        self._freed_bytes = {}
         self._loaded = OrderedDict()
         self._changed = {}
         self._deleted = []
         super()._adopt(meta, machine)
+
+    def _adopt_state(self, state: SharedGroupState) -> None:
+        self._saved_bytes = state.saved_bytes
+        self.awake = dict.fromkeys(state.awake)
+        self._recoveries = state.recoveries
+        self.sealed = dict(zip(state.sealed, state.seal_terms, strict=True))
 
     def set_leader_term(self, term: int) -> None:
         super().set_leader_term(term)
@@ -565,6 +573,34 @@ class SharedStore(PartitionStore):
             return store.machine.applied_index > 0
         return self.pages.get(head_name(number)) is not None
 
+    def numbers(self) -> Iterator[int]:
+        """Yields the instances of the stored checkpoint. Raises CorruptRow."""
+        heads = stored_heads(self._checkpoints, self._engine)
+        return (number for number, head in heads if head is not None)
+
+    def machine_of(self, number: int) -> PartitionMachine | None:
+        """Returns an instance's state, if it exists, without loading it. Raises CorruptRow."""
+        if not self.exists(number):
+            return None
+        if (store := self._loaded.get(number)) is not None:
+            return store.machine
+        head = InstanceHead.FromString(self.pages.get(head_name(number)))
+        return saved_machine(number, head, self.pages.get)
+
+    def delete_bodies(self, number: int, first: int, end: int) -> None:
+        """Frees a range of offsets before their trim is applied (missed_trims.py). Raises
+        CorruptRow."""
+        index = self._new_index(number)
+        if not (offsets := index.whole_batches(first, end)):
+            return
+        batch = self._engine.new_batch()
+        if index.delete_bodies(batch, offsets.start, offsets.stop):
+            self._engine.write(batch)
+        head = InstanceHead.FromString(self.pages.get(head_name(number)) or b"")
+        machine = saved_machine(number, head, self.pages.get)
+        share = len(offsets) / max(len(offsets), machine.next_offset - machine.first_offset)
+        self._freed_bytes[number, first] = int(head.saved_bytes * share)
+
     def key_prefix(self, number: int) -> bytes:
         """Returns the key of an instance's head in the engine, until the next catch-up."""
         return self._checkpoints.page_key(head_name(number))
@@ -601,7 +637,9 @@ class SharedStore(PartitionStore):
             store.machine.lost_majority()
         store.recoveries = self._recoveries
         # A catch-up may have copied the rows of entries that the recovery has abandoned.
-        store.index.delete(batch, store.machine.next_offset, OFFSET_MAX)
+        # The survey of a running one has deleted those, and its own rows must stay.
+        if self.differences.base_index != self.machine.applied_index:
+            store.index.delete(batch, store.machine.next_offset, OFFSET_MAX)
 
     def unload_unused(self) -> None:
         """Unloads the least recently used of the instances that are saved and not in use."""

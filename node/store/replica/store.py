@@ -21,6 +21,7 @@ from functools import partial
 from cluster.interfaces import (
     CheckpointMeta,
     CorruptRow,
+    Differences,
     EngineReader,
     Entry,
     EntryKind,
@@ -110,7 +111,7 @@ class PartitionStore(PartitionRecords):
     - `plain_offsets` are the latest that this leader has appended without a schedule or an address.
     """
 
-    reuses_history = True
+    differences: Differences | None = None
 
     # The dictionary of each store would take 1.3 KB more if a subclass exceeded 30 attributes.
     __slots__ = ("__dict__", "__weakref__", "_attention", "_counters", "group_id", "leader_term")

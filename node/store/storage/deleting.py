@@ -13,14 +13,16 @@ POINT_DELETES_MAX = 64
 _READ_BYTES_MAX = 64 << 10  # bounds the scan for the keys, which also reads their values
 
 
-def delete_all(reader: EngineReader, batch: WriteBatch, begin: bytes, end: bytes) -> None:
-    """Deletes the rows that `reader` has in begin <= key < end, including corrupt ones."""
+def delete_all(reader: EngineReader, batch: WriteBatch, begin: bytes, end: bytes) -> int:
+    """Deletes the rows that `reader` has in begin <= key < end, including corrupt ones. Returns
+    their number, or POINT_DELETES_MAX for a range deletion."""
     found = _few_keys(reader, begin, end)
     if found is None:
         batch.delete_range(begin, end)
-        return
+        return POINT_DELETES_MAX
     for key in found:
         batch.delete(key)
+    return len(found)
 
 
 def _few_keys(reader: EngineReader, begin: bytes, end: bytes) -> list[bytes] | None:

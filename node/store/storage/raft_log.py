@@ -265,9 +265,11 @@ class RaftLog:
             self._put_sizes(batch)
 
     def _may_have_entries(self, first: int, end: int) -> bool:
-        if self._meta.generation_of(first) != self._meta.generation:
+        generation = self._meta.generation_of(first)
+        if generation != self._meta.generation_of(end - 1):
             return True
-        bounds = keys.index_key(self._tail_prefix, first), keys.index_key(self._tail_prefix, end)
+        prefix = keys.entry_prefix(self.group_id, generation)
+        bounds = keys.index_key(prefix, first), keys.index_key(prefix, end)
         try:
             return any(self._engine.scan(*bounds))
         except CorruptRow:
@@ -299,6 +301,7 @@ class RaftLog:
     def unstage(self, batch: WriteBatch) -> None:
         self._delete_range(batch, self._meta.generation + 1, 0, None)
         batch.delete(self._key(keys.STAGED_BYTES))
+        self.deleted_bytes += self.staged_bytes
         self._staged_from = 0
         self.staged_index = 0
         self.staged_bytes = 0

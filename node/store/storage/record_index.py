@@ -141,6 +141,15 @@ class RecordIndex:
             return row_key if self._row(stored).next_offset > offset else key
         return key
 
+    def whole_batches(self, first: int, end: int) -> range:
+        """Narrows a range of offsets to the local batches that lie entirely within it."""
+        lowest = self._first_of(self._key(first))
+        if lowest is not None and lowest.next_offset <= end:
+            for stored in self._reader.scan(self._key(first), self._key(end), reverse=True):
+                if (next_offset := self._row(stored).next_offset) <= end:
+                    return range(lowest.base_offset, next_offset)
+        return range(0)
+
     def last(self) -> RecordRow | None:
         return self._first_of(self._prefix, reverse=True)
 

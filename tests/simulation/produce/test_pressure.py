@@ -186,10 +186,10 @@ def test_r19_a_catch_up_waits_for_the_disk_of_its_reader(lacks: str) -> None:
         else:
             node.engine.room_bytes = 0
         await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "its replica")
-        before = replica_of(node, group_id).group.checkpoint_index
+        before = replica_of(node, group_id).group.last_index
         await asyncio.sleep(10.0)
         assert replica_of(node, group_id).log.staged_index == 0
-        assert replica_of(node, group_id).group.checkpoint_index == before
+        assert replica_of(node, group_id).group.last_index == before
         node.engine.pressure, node.engine.room_bytes = 0.0, 2 * ROOM_MIN
         await agreed(cluster, group_id)
         await cluster.close()

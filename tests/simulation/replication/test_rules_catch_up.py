@@ -207,6 +207,7 @@ def fetch_from(sender: Sender, group: Group, tasks: TaskGroup) -> None:
         CatchUps(host.transfers, {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
+        checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=host.peers.node_of,
         installed=host._want,
         failed=host._stop_group,

@@ -133,7 +133,7 @@ def _comparable(stored, shared):
                 command = name[:9] + keys.REFERENCE + name[10:]
                 del state[name]
                 del state[command if command in state else name[:9] + keys.ENTRY + name[10:]]
-        elif name[:1] == RETAINED:
+        elif name[:1] in (RETAINED, instance.UNSWEPT):
             del state[name]
     return state
 

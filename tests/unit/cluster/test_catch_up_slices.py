@@ -172,6 +172,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
         CatchUps(Transfers(), {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
+        checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=lambda _replica_id: 1,
         installed=lambda _group: installed.set(),
         failed=lambda _group, error: pytest.fail(repr(error)),

@@ -143,6 +143,7 @@ async def test_a_replica_need_not_wait_for_the_catch_up_of_the_one_it_replaces()
             CatchUps(Transfers(), harness.groups),
             fetched_max=2,
             has_room=lambda _group_id: True,
+            checkpoint=lambda _group, _freezing: asyncio.sleep(0),
             node_of=lambda replica_id: replica_id,
             installed=lambda _group: None,
             failed=lambda _group, _error: None,
