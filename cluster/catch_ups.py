@@ -46,7 +46,7 @@ class CatchUp:
         if chunk.meta is not None:
             self.checkpoint_index = chunk.meta.index
             self.kept_bytes = self.usage.live_bytes() if chunk.is_difference else 0
-        page_bytes = sum(len(name) + len(data) for name, data in chunk.segments)
+        page_bytes = chunk.page_bytes
         size = data_bytes(chunk.entries) + page_bytes
         self.usage.staged_bytes += page_bytes
         self.transfer.advance(size)

@@ -64,6 +64,7 @@ from cluster.turn import GROUP_BYTES, ROW_BYTES, Outbox, TurnBatch
 
 logger = logging.getLogger(__name__)
 
+_SMALL_CATCH_UP_BYTES = 16 << 20  # Up to this size, its compression is not estimated.
 _EARLY_PRE_VOTES_MAX = 4096
 # While this many groups wait for a turn, node failures start no further elections, which would
 # delay client requests.
@@ -126,8 +127,8 @@ class Host:
         self._repairer = EntryRepairer(
             engine, self.calls, self._tasks, self.groups, self.peers.node_of, self._stop_group
         )
-        self._intake = Intake(engine, self.peers, room_bytes_min=options.room_bytes_min)
         self.space = SpaceAccount(engine, room_bytes_min=options.room_bytes_min)
+        self._intake = Intake(engine, self.peers, self.space, room_bytes_min=options.room_bytes_min)
         self._build_catch_ups()
 
     def _build_catch_ups(self) -> None:
@@ -150,6 +151,7 @@ class Host:
             self._catch_ups,
             fetched_max=options.catch_ups_max,
             has_room=self._intake.has_room,
+            reserve=self._intake.reserve,
             checkpoint=self.checkpointer.checkpoint,
             node_of=self.peers.node_of,
             installed=self._want,
@@ -616,7 +618,15 @@ class Host:
         served = self._catch_up_server.serve(group, request, is_urgent=is_urgent)
         async with closing(served) as chunks:
             async for chunk in chunks:
+                if chunk.size_bytes > _SMALL_CATCH_UP_BYTES:
+                    chunk.size_bytes = self._compressed_bytes(chunk.size_bytes)
                 yield chunk
+
+    def _compressed_bytes(self, size_bytes: int) -> int:
+        """Scales a size by how well this node's data compresses. It visits every group."""
+        groups = self.groups.values()
+        total = sum(group.log.log_bytes + group.snapshots.usage.live_bytes() for group in groups)
+        return min(size_bytes, size_bytes * self.space.used_bytes() // max(1, total))
 
 
 def _priority(wanted: tuple[int, Group]) -> int:

@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.group import Group
 from cluster.interfaces import Engine
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries
+from cluster.space import NotEnoughSpace, Purpose, Reservation, SpaceAccount
 
 logger = logging.getLogger(__name__)
 
@@ -30,9 +33,12 @@ _RESUME_FACTOR = 1.25
 class Intake:
     """Admission control for appends and catch-ups. HostOptions describes `room_bytes_min`."""
 
-    def __init__(self, engine: Engine, peers: Peers, *, room_bytes_min: int) -> None:
+    def __init__(
+        self, engine: Engine, peers: Peers, space: SpaceAccount, *, room_bytes_min: int
+    ) -> None:
         self._engine = engine
         self._peers = peers
+        self._space = space
         self._room_bytes_min = room_bytes_min
         self._is_full = False
         self._unchecked_bytes = 0  # what may still pass in this tick without a check of the disk
@@ -81,6 +87,19 @@ class Intake:
         if not (has_room := self._has_room(group_id)):
             self._note_refusal(group_id)
         return has_room
+
+    @contextmanager
+    def reserve(self, group_id: int, size_bytes: int) -> Iterator[Reservation]:
+        """Holds the space of a catch-up. Raises NotEnoughSpace or StorageError."""
+        if group_id == CONTROLLER_GROUP_ID:
+            yield Reservation(Purpose.CATCH_UP, 0)
+            return
+        try:
+            with self._space.reserve(size_bytes, Purpose.CATCH_UP) as reservation:
+                yield reservation
+        except NotEnoughSpace:
+            self._note_refusal(group_id)
+            raise
 
     def _has_room(self, group_id: int) -> bool:
         room, least = self._engine.room_bytes, self._room_bytes_min

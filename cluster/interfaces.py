@@ -585,6 +585,10 @@ class CatchUpChunk:
     is_difference: bool = False
     size_bytes: int = 0
 
+    @property
+    def page_bytes(self) -> int:
+        return sum(len(name) + len(data) for name, data in self.segments)
+
 
 class Receiver(Protocol):
     """The callbacks of a transport, which run on the event loop. cluster/host.py and

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, takewhile
@@ -44,13 +44,15 @@ from cluster.interfaces import (
 )
 from cluster.pages import PAGE
 from cluster.peer_server import closing
-from cluster.raft.messages import Entry, InstallSnapshot
+from cluster.raft.messages import Entry, InstallSnapshot, data_bytes
+from cluster.space import NotEnoughSpace, Reservation
 from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
 _SLICE_S = 0.005  # time spent reading entries before yielding to the event loop
 _FULL_PAUSE_S = 1.0  # between checks whether a full disk has space again
+_LACKING_PAUSE_S = 5.0  # between requests for a catch-up that does not fit
 # Rows are read ahead, because an entry read between two rows forces a new seek.
 _ROWS_PER_READ = 256
 _SEGMENT_BYTES = 256  # the fixed cost of a segment in a chunk, since pages are many and small
@@ -211,7 +213,7 @@ class CatchUpFetcher:
 
     At most `fetched_max` fetches run at a time, and as many urgent ones. Each is retried with
     backoff while its replica still needs it. `has_room` reports whether a group may write bulk
-    data. `failed` stops a replica that cannot continue.
+    data, and `reserve` holds its space. `failed` stops a replica that cannot continue.
     """
 
     def __init__(
@@ -223,6 +225,7 @@ class CatchUpFetcher:
         *,
         fetched_max: int,
         has_room: Callable[[int], bool],
+        reserve: Callable[[int, int], AbstractContextManager[Reservation]],
         checkpoint: Callable[[Group, Callable[[], None]], Awaitable[None]],
         node_of: Callable[[int], int],
         installed: Callable[[Group], None],
@@ -235,6 +238,7 @@ class CatchUpFetcher:
         self._slots = {is_urgent: asyncio.Semaphore(fetched_max) for is_urgent in (False, True)}
         self._waiting: dict[Group, asyncio.Timeout] = {}  # for a slot
         self._has_room = has_room
+        self._reserve = reserve
         self._checkpoint = checkpoint
         self._node_of = node_of
         self._installed = installed
@@ -272,6 +276,10 @@ class CatchUpFetcher:
                         logger.warning("group %d: catch-up: %s", group.group_id, error)
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, 2.0)
+                except NotEnoughSpace as error:
+                    if logged != (logged := "space"):  # The amounts keep changing.
+                        logger.warning("group %d: catch-up waits: %s", group.group_id, error)
+                    await asyncio.sleep(_LACKING_PAUSE_S)
                 except OF_ONE_GROUP as error:
                     self._failed(group, error)
                 self._discard_staged(group)
@@ -367,23 +375,26 @@ class CatchUpFetcher:
         )
         meta: CheckpointMeta | None = None
         staged_index = request.staged_index
-        async with closing(self._transport.fetch_catch_up(node_id, request)) as chunks:
-            async for chunk in chunks:
+        async with AsyncExitStack() as stack:
+            chunks = closing(self._transport.fetch_catch_up(node_id, request))
+            async for chunk in await stack.enter_async_context(chunks):
                 if not self._is_wanted(group, staged_index):
                     return
                 self._check_base(group, difference)
-                if chunk.done:
+                if meta is None:
+                    meta = chunk.meta
                     if meta is None or meta.index < install_request.snapshot_index:
                         raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
-                    await self._switch(group, meta, difference)
-                    return
-                if chunk.meta is not None:
-                    meta = chunk.meta
+                    space = stack.enter_context(self._reserve(group.group_id, chunk.size_bytes))
                     difference = difference if chunk.is_difference else None
                     group.fetches_difference = chunk.is_difference
-                elif difference:
-                    attempts.surveyed = None
+                    if difference:
+                        attempts.surveyed = None
+                if chunk.done:
+                    await self._switch(group, meta, difference)
+                    return
                 self._stage(group, chunk, difference)
+                space.wrote(data_bytes(chunk.entries) + chunk.page_bytes)
                 staged_index = group.log.staged_index
                 await catch_up.receive(chunk, unless=lambda: self._install_request(group) is None)
                 if chunk.segments or group.machine.differences:

@@ -75,6 +75,11 @@ class SpaceAccount:
         be consuming them, so they leave a part of it to small partitions."""
         return reserve_bytes > self._room_bytes_min * 3 // 8
 
+    def used_bytes(self) -> int:
+        """Returns the size of the engine's data, including what it has yet to flush."""
+        engine = self._engine
+        return engine.stored_bytes() + max(0, engine.disk_free_bytes() - engine.room_bytes)
+
     @contextmanager
     def reserve(self, size_bytes: int, purpose: Purpose) -> Iterator[Reservation]:
         """Holds space until the block ends. Raises NotEnoughSpace or StorageError."""

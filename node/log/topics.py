@@ -213,7 +213,7 @@ class AdminTopics:
         if _needs_own_group(topic, command, partitions, request):
             check_dedication(self.access.catalog, topic)
             if not request.validate_only:
-                await dedicate(self.access, topic, deadline)
+                await dedicate(self.cluster, self.access, topic, deadline)
                 request = deepcopy(request)
                 request.config.ClearField("placement")  # It may be SHARED, from a description.
             topic = replace(topic, is_shared=False)
@@ -253,7 +253,7 @@ class AdminTopics:
         topic, command, partitions = self._alteration(name, topic_id, request)
         await self.tiering.check_change(topic, command.settings, deadline)
         if _needs_own_group(topic, command, partitions, request) and not request.validate_only:
-            await dedicate(self.access, topic, deadline)
+            await dedicate(self.cluster, self.access, topic, deadline)
 
     def alter_command(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest

@@ -208,7 +208,7 @@ class AdminOperations:
             nodes = request.from_node_id, request.to_node_id
             if refused := refuse_replica_change(self.access.catalog, topic, *nodes):
                 raise RequestRefused(public_reason(refused.reason), refused.message)
-            await dedicate(self.access, topic, deadline)
+            await dedicate(self.cluster, self.access, topic, deadline)
         start = c.StartOperation(
             kind=OperationKind.MOVE_REPLICA,
             node_id=request.from_node_id,

@@ -64,7 +64,7 @@ class AdminPlacement:
                 nodes == host_group.desired_nodes() for nodes in replica_sets
             ):
                 return Empty()
-            await dedicate(self.access, topic, deadline)
+            await dedicate(self.cluster, self.access, topic, deadline)
 
         async def move(pair: tuple[own.ReplicaAssignment, tuple[int, ...]]) -> None:
             assignment, node_ids = pair

@@ -14,7 +14,7 @@ from cluster.api import Changes, Cluster
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
-from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, poll_until
+from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, poll_until, wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.placement.choice import shared_factors
@@ -29,11 +29,13 @@ from node.store.metadata.shared.moving import exceeded_limit, refuse_move, stayi
 from node.store.metadata.topics.commands import AlterTopic, TopicAltered
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.replication import pending_factor
+from node.store.shared.move_space import reserve_move
 from quorumq.v1.admin_pb2 import TopicConfig
 
 logger = logging.getLogger(__name__)
 
 _POLICY_MOVE_S = 30.0
+_FULL_DISK_RETRY_S = 30.0
 
 
 def check_dedication(catalog: TopicCatalog, topic: Topic) -> None:
@@ -43,7 +45,9 @@ def check_dedication(catalog: TopicCatalog, topic: Topic) -> None:
         raise RequestRefused(public_reason(refused.reason), refused.message, limit=limit)
 
 
-async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> Topic:
+async def dedicate(
+    cluster: Cluster, access: CatalogAccess, topic: Topic, deadline: Deadline
+) -> Topic:
     """Returns the topic once it has Raft groups of its own. Raises RequestRefused."""
     catalog = access.catalog
     number = topic.number
@@ -70,6 +74,9 @@ async def dedicate(access: CatalogAccess, topic: Topic, deadline: Deadline) -> T
         if pending_factor(current()) > final_factor:
             await access.command(lambda: _without_pending(current()), TopicAltered, deadline)
         await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
+        if current().is_shared and (host := catalog.host_group(topic.group_ids[0])) is not None:
+            check_dedication(catalog, current())
+            await reserve_move(cluster, topic, host)
         await access.command(begin_command, Done, deadline)
     if not await poll_until(lambda: not current().founders, QUICK_RETRY_S, deadline):
         text = (
@@ -99,6 +106,7 @@ class PolicyMoves:
     """
 
     def __init__(self, cluster: Cluster, access: CatalogAccess, tasks: TaskGroup) -> None:
+        self._cluster = cluster
         self._access = access
         self._catalog = access.catalog
         self._woken = asyncio.Event()
@@ -132,6 +140,9 @@ class PolicyMoves:
                     await self._move_due(factor, nodes)
                 except RequestRefused as refused:
                     logger.warning("a shared topic lacks the replicas of its policy: %s", refused)
+                    if refused.reason == "DISK_FULL":
+                        await wait_at_most(_FULL_DISK_RETRY_S, self._woken.wait())
+                        continue
                     if refused.reason != "QUOTA":  # A limit would refuse a prompt retry too.
                         await asyncio.sleep(SLOW_RETRY_S)
                         continue
@@ -142,6 +153,7 @@ class PolicyMoves:
         """Moves the topics that need more replicas than `factor`, that of the shared groups."""
         catalog = self._catalog
         last_number = 0
+        lack_of_space: RequestRefused | None = None
         policy_factors = (
             policy.settings.replication_factor for policy in policies_of(catalog).policies
         )
@@ -150,7 +162,19 @@ class PolicyMoves:
         while topic_numbers := list(islice(catalog.shared.numbers(last_number), MATCHED_PER_TURN)):
             for topic in filter(None, map(catalog.topic, topic_numbers)):
                 if not catalog.is_passive(topic.number) and topic_factor(catalog, topic) > factor:
-                    with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
-                        await dedicate(self._access, topic, Deadline(_POLICY_MOVE_S))
+                    lack_of_space = await self._move(topic) or lack_of_space
             last_number = topic_numbers[-1]
             await asyncio.sleep(0)
+        if lack_of_space is not None:
+            raise lack_of_space
+
+    async def _move(self, topic: Topic) -> RequestRefused | None:
+        """Returns a refusal for lack of space instead of raising it, as smaller topics may fit."""
+        try:
+            with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
+                await dedicate(self._cluster, self._access, topic, Deadline(_POLICY_MOVE_S))
+        except RequestRefused as refused:
+            if refused.reason != "DISK_FULL":
+                raise
+            return refused
+        return None

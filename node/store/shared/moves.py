@@ -18,7 +18,8 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from itertools import count
 
-from cluster.api import Cluster, ControllerUnavailable
+from cluster.api import Cluster, ControllerUnavailable, NotEnoughSpace
+from cluster.checkpointer import yield_until_writable
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import (
     CheckpointMeta,
@@ -30,6 +31,7 @@ from cluster.interfaces import (
     HardState,
     WriteBatch,
 )
+from cluster.space import Reservation
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s
@@ -42,6 +44,7 @@ from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.reconciler import ReplicaReconciler
 from node.store.replica.shared_store import SharedStore
+from node.store.shared.move_space import MoveSpace
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.log_meta import unseal
 from node.store.storage.raft_log import RaftLog
@@ -77,6 +80,7 @@ class Moves:
         self._replicas = replicas
         self._reconciler = reconciler
         self._engine = cluster.platform.engine
+        self._space = MoveSpace(cluster, replicas)
         self._founding = KeyedTasks(tasks, "found")
         self._finishing = KeyedTasks(tasks, "finish move")
         self._copy_slots = asyncio.Semaphore(_COPIES_MAX)
@@ -103,13 +107,22 @@ class Moves:
         group_id = topic.group_ids[0]
         last_batch = None
         attempts = count(1)
+        has_lacked_space = False
         while last_batch is None and self._moving_topic(topic.number):
             if (source := self._source(topic)) is None:
                 await asyncio.sleep(backoff_s(next(attempts), _FIRST_PAUSE_S, _PAUSE_S_MAX))
                 continue
+            assert isinstance(source.store, SharedStore)
             try:
-                async with self._copy_slots:
-                    last_batch = await self._copy(topic, source)
+                with self._space.for_copy(source.store, topic.number) as reservation:
+                    async with self._copy_slots:
+                        last_batch = await self._copy(topic, source, reservation)
+            except NotEnoughSpace as error:
+                if not has_lacked_space:
+                    logger.warning("the move of %s waits: %s", topic.name, error)
+                has_lacked_space = True
+                await asyncio.sleep(SLOW_RETRY_S)
+                continue
             except (CorruptRow, ValueError) as error:
                 logger.error("%s cannot be copied from its shared group: %s", topic.name, error)
                 await asyncio.sleep(_DAMAGED_PAUSE_S)
@@ -129,7 +142,9 @@ class Moves:
         assert isinstance(host.store, SharedStore)
         return host if topic.number in host.store.sealed else None
 
-    async def _copy(self, topic: Topic, source: LocalReplica) -> WriteBatch | None:
+    async def _copy(
+        self, topic: Topic, source: LocalReplica, reservation: Reservation | None
+    ) -> WriteBatch | None:
         """Returns the batch that completes the replica, or None if the copy was abandoned."""
         # Seed reads the stored state, which includes the seal only after a checkpoint.
         await self._cluster.checkpoint(source.raft, lambda: None)
@@ -145,17 +160,15 @@ class Moves:
                 return None
             if not self._moving_topic(topic.number):
                 return None
-            for _ in seed.copy(topic.founders):
-                await asyncio.sleep(0)
-                while self._is_disk_busy and self._catalog.topic(topic.number):  # noqa: ASYNC110
-                    await asyncio.sleep(RETRY_S)
+            for written_bytes in seed.copy(topic.founders):
+                await yield_until_writable(self._engine)
                 if self._catalog.topic(topic.number) is None:
                     return None
+                if reservation is not None:
+                    reservation.wrote(written_bytes)
+                    if self._space.is_exhausted:
+                        return None  # While it waited, its snapshot would keep all deleted data.
             return seed.last_batch
-
-    @property
-    def _is_disk_busy(self) -> bool:
-        return self._engine.pressure >= 1.0 or not self._cluster.has_room(self._cluster.node_id)
 
     def _leader_changed(self, group_id: int) -> None:
         local = self._replicas.get(group_id)
@@ -199,9 +212,9 @@ class Seed:
     def close(self) -> None:
         self._snapshot.close()
 
-    def copy(self, founders: tuple[int, ...]) -> Iterator[None]:
-        """Writes a batch in each step, and leaves the `last_batch`, which completes the replica, to
-        the caller. Raises CorruptRow or ValueError if the instance is damaged."""
+    def copy(self, founders: tuple[int, ...]) -> Iterator[int]:
+        """Writes a batch in each step and yields its size. It leaves the `last_batch`, which
+        completes the replica, to the caller. Raises CorruptRow or ValueError at damaged data."""
         log = RaftLog(self._engine, self._group_id)
         checkpoints = CheckpointStore(self._engine, self._group_id)
         head = InstanceHead.FromString(self._page(head_name(self._number)))
@@ -213,10 +226,11 @@ class Seed:
         log.put_hard_state(self.last_batch, HardState(self._term, 0, last_index))
         checkpoints.put(self.last_batch, meta)
 
-    def _copy_records(self, log: RaftLog, last_index: int) -> Generator[None, None, int]:
+    def _copy_records(self, log: RaftLog, last_index: int) -> Generator[int, None, int]:
         """Copies the index rows and their commands. Returns the index of the first entry with
         records, or `last_index` if there is none."""
         size = 0  # of the current write batch
+        rows = 0
         live_index = last_index
         source = InstanceIndex(self._snapshot, self._prefix, self._read_entry)
         target = RecordIndex(self._engine, self._group_id)
@@ -228,14 +242,14 @@ class Seed:
                 if (data := source.command_of(row, self._snapshot)) is not None:
                     log.stage(self.last_batch, [self._entry(row.entry_index, bytes(data))])
                     size += len(data)
-            size += _ROW_BYTES
-            if size >= _BATCH_BYTES:
-                size = 0
+            rows += 1
+            if size + rows * _ROW_BYTES >= _BATCH_BYTES:
                 self._write()
-                yield
+                yield size
+                size = rows = 0
         return live_index
 
-    def _copy_state(self, checkpoints: CheckpointStore, head: InstanceHead) -> Iterator[None]:
+    def _copy_state(self, checkpoints: CheckpointStore, head: InstanceHead) -> Iterator[int]:
         """Copies the segments of the state machine's checkpoint. The instance's head contains some
         of them, and names the others, which have a page each."""
         checkpoints.stage(self.last_batch, zip(head.names, head.segments, strict=True))
@@ -243,7 +257,7 @@ class Seed:
             data = self._page(segment_name(self._number, name))
             checkpoints.stage(self.last_batch, [(name, data)])
             self._write()
-            yield
+            yield len(data)
         self._write()
 
     def _entry(self, index: int, data: bytes) -> Entry:

@@ -272,6 +272,20 @@ async def test_a_full_follower_frees_what_it_has_staged_and_what_is_trimmed(clus
     await check_follower(cluster, expected)
 
 
+@with_api(host=NO_TAIL | {"room_bytes_min": 1_000_000})
+async def test_a_catch_up_waits_until_the_difference_fits(cluster, *, streams, caplog):
+    expected = await miss_changes(cluster)
+    node, missed_bytes = cluster.nodes[3], 12 * 6_000
+    node.engine.room_bytes = 1_000_000 + missed_bytes * 3 // 4
+    node.start()
+    await cluster.until(lambda: not stored(node, b"gone"), "free space")
+    assert "catch-up waits: it needs 1 MiB" in caplog.text
+    assert b"<new>" not in streams.data
+    node.engine.room_bytes = 1_000_000 + missed_bytes * 3 // 2
+    await check_follower(cluster, expected)
+    assert not node.broker.cluster.space.incoming_bytes()
+
+
 @pytest.mark.parametrize("is_dedicated", [False, True])
 @with_api(host={"trimmed_bytes_max": 0})
 async def test_a_follower_that_refuses_appends_frees_a_purged_queue(cluster, *, is_dedicated):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 from typing import cast
@@ -18,6 +19,7 @@ from cluster.raft.configuration import Configuration
 from cluster.raft.messages import InstallSnapshot
 from cluster.raft.state import RaftOptions
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
+from cluster.space import Purpose, Reservation
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
 from node.partition.commands import Append
@@ -172,6 +174,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
         CatchUps(Transfers(), {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
+        reserve=lambda _group_id, size: nullcontext(Reservation(Purpose.CATCH_UP, size)),
         checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=lambda _replica_id: 1,
         installed=lambda _group: installed.set(),
