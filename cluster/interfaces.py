@@ -374,8 +374,8 @@ class FrozenState(Protocol):
         """Yields the segments changed since the previous freeze. Each step takes at most 5 ms."""
 
 
-class DifferenceTooLarge(Exception):
-    """A difference cannot be installed in one batch, so the replica needs a complete copy."""
+class UnusableDifference(Exception):
+    """A difference is too large or does not fit the replica, which then needs a complete copy."""
 
 
 class OutgoingDifference(Protocol):
@@ -395,7 +395,7 @@ class IncomingDifference(Protocol):
     """One attempt to fetch a difference, which calls the methods in this order.
 
     It is valid only while both the applied index and the checkpoint are at `base_index`. The
-    methods raise CorruptRow or DifferenceTooLarge.
+    methods raise CorruptRow or UnusableDifference.
     """
 
     base_index: int

@@ -33,13 +33,13 @@ from cluster.interfaces import (
     CorruptEntry,
     CorruptPage,
     CorruptRow,
-    DifferenceTooLarge,
     Engine,
     EngineSnapshot,
     IncomingDifference,
     OutgoingDifference,
     PeerError,
     Transport,
+    UnusableDifference,
     WriteBatch,
 )
 from cluster.pages import PAGE
@@ -344,10 +344,10 @@ class CatchUpFetcher:
             group.checkpointing = True
             try:
                 await self._receive(group, install_request, catch_up, attempts)
-            except (CorruptRow, DifferenceTooLarge) as error:
+            except (CorruptRow, UnusableDifference) as error:
                 # Staged data was never acknowledged, so the next attempt can start again.
                 attempts.needs_complete_copy = True
-                code = "CORRUPT" if isinstance(error, CorruptRow) else "TOO_LARGE"
+                code = "CORRUPT" if isinstance(error, CorruptRow) else "UNUSABLE"
                 raise PeerError(code, f"what was fetched cannot be installed: {error}") from error
             finally:
                 group.fetches_difference = False

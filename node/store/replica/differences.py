@@ -8,6 +8,9 @@ compacted. The sender supplies the retained entries after the base, and two kind
   rows of a dedicated partition. They lie beyond the receiver's state, so nothing reads them.
 - Those of the checkpoint, except for unchanged instances. An empty page deletes an instance. They
   wait in memory, for the batch that installs the checkpoint and deletes the trimmed records.
+
+A forced recovery of the controller can forget a deletion, so that an instance begins again at
+offset 0. The sender therefore adds one row that both sides should have, and the receiver compares.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ from itertools import islice
 
 from cluster.interfaces import (
     CorruptRow,
-    DifferenceTooLarge,
     Engine,
     EngineReader,
     EngineSnapshot,
+    UnusableDifference,
     WriteBatch,
 )
 from cluster.pages import PAGE
@@ -128,6 +131,7 @@ class _Outgoing:
         # The receiver's instances with their next offsets. `compare` leaves the deleted ones.
         self._unmatched = dict(zip(held.numbers, held.next_offsets, strict=True))
         self._missing_offsets: dict[int, range] = {}  # of each changed instance
+        self._common_rows: list[bytes] = []  # page names
 
     def compare(self) -> Iterator[None]:
         for number, head in stored_heads(self._checkpoints, self._snapshot):
@@ -141,20 +145,25 @@ class _Outgoing:
             offsets = range(held_offset or 0, machine.next_offset)
             self._missing_offsets[number] = offsets
             self.page_bytes += head.ByteSize()
-            with suppress(CorruptRow):  # `pages` reports it in a way that permits a repair.
-                self.page_bytes += self._batch_bytes(number, machine, offsets)
+            self._inspect_batches(number, machine, offsets)
 
-    def _batch_bytes(self, number: int, machine: PartitionMachine, offsets: range) -> int:
-        """Estimates the pages of the batches in a range, which ends with the instance."""
+    def _inspect_batches(self, number: int, machine: PartitionMachine, missing: range) -> None:
+        """Chooses the row for the receiver to compare, and adds the size of the missing batches."""
         index = _index(self._checkpoints, self._snapshot, number)
-        row = index.find(offsets.start) if offsets else None
-        if row is None or row.base_offset not in offsets:
-            return 0
-        return batch_page_bytes(machine, index, batch_place(machine, row))
+        with suppress(CorruptRow):  # `pages` reports damage in a way that permits a repair.
+            row = index.find(machine.live_offset(machine.first_offset))
+            if row is not None and row.base_offset < missing.start:
+                name = head_name(number) + keys.RECORD + row.base_offset.to_bytes(8)
+                self._common_rows.append(name)
+                row = index.find(missing.start)
+            if row is not None and row.base_offset in missing:
+                self.page_bytes += batch_page_bytes(machine, index, batch_place(machine, row))
 
     def pages(self) -> Iterator[Page]:
         for begin, end in _GROUP_PAGES:
             yield from self._between(begin, end)
+        for name in self._common_rows:
+            yield from self._between(name, name + b"\0")
         for number in self._unmatched:
             yield PAGE + head_name(number), b""
         for number in self._missing_offsets:
@@ -183,6 +192,7 @@ class _Incoming:
         self._owner = owner
         self._engine = owner.engine
         self._checkpoints = owner.checkpoints
+        self._next_offsets: dict[int, int] = {}  # of the instances in the base
         self._changed: dict[bytes, bytes | None] = {}  # None deletes a page.
         self._fetched_names: set[bytes] = set()  # whether they have changed or not
         self._numbers: list[int] = []  # of the changed and deleted instances
@@ -190,18 +200,19 @@ class _Incoming:
         self._last_batch_bytes = 0
 
     def survey(self) -> Iterator[None]:
-        held = HeldInstances(base_index=self.base_index)
+        held = self._next_offsets
         for number, head in stored_heads(self._checkpoints, self._engine):
-            next_offset = 0
             if head is not None:
-                next_offset = saved_machine(number, head, self._checkpoints.page).next_offset
-                held.numbers.append(number)
-                held.next_offsets.append(next_offset)
-            self._discard(*_batch_names(number, next_offset, OFFSET_MAX))
+                held[number] = saved_machine(number, head, self._checkpoints.page).next_offset
+            self._discard(*_batch_names(number, held.get(number, 0), OFFSET_MAX))
             yield
         self._discard((retained_name(self.base_index + 1), retained_name(INDEX_MAX)))
         self._owner.base_index = self.base_index
-        self.holdings = held.SerializeToString() if held.numbers else b""
+        if held:
+            listed = HeldInstances(
+                base_index=self.base_index, numbers=held, next_offsets=held.values()
+            )
+            self.holdings = listed.SerializeToString()
 
     def _discard(self, *ranges: tuple[bytes, bytes]) -> None:
         batch = self._engine.new_batch()
@@ -220,9 +231,17 @@ class _Incoming:
             elif name.startswith(RETAINED):
                 self._owner.retained.put(batch, int.from_bytes(name[1:]), row)
             elif keys.record_page_kind(name):
-                batch.put(self._checkpoints.page_key(name), row)
+                self._put_batch_page(batch, name, row)
             else:
                 self._receive(name, unseal(row) if row else None)
+
+    def _put_batch_page(self, batch: WriteBatch, name: bytes, row: bytes) -> None:
+        number = int.from_bytes(name[1:9])
+        key = self._checkpoints.page_key(name)
+        if int.from_bytes(name[-8:]) >= self._next_offsets.get(number, 0):
+            batch.put(key, row)
+        elif self._engine.get(key) != row:
+            raise UnusableDifference(f"instance {number} has other records here")
 
     def _receive(self, name: bytes, data: bytes | None) -> None:
         number = int.from_bytes(name[1:9])
@@ -252,7 +271,7 @@ class _Incoming:
     def _count(self, size: int) -> None:
         self._last_batch_bytes += size
         if self._last_batch_bytes > LAST_BATCH_BYTES_MAX:
-            raise DifferenceTooLarge("too much has changed for one write")
+            raise UnusableDifference("too much has changed for one write")
 
     def prepare(self, batch: WriteBatch) -> Iterator[None]:
         name = keys.SHARED_STATE_PAGE
@@ -279,6 +298,8 @@ class _Incoming:
                 yield
         machine = None if data is None else saved_machine(number, head, self._page)
         if machine is not None:
+            if machine.next_offset < self._next_offsets.get(number, 0):
+                raise UnusableDifference(f"instance {number} has more records here")
             old_serial = saved_machine(number, old_head, self._checkpoints.page).compacted.serial
             if machine.compacted.serial > old_serial:
                 self._request_sweep(number, old_serial)

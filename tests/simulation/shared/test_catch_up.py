@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from itertools import count
+from random import Random
 
 import pytest
 
@@ -10,6 +11,8 @@ from cluster.snapshot import CatchUpServer
 from node.cli.nodes import recovery
 from node.store.metadata.shared import apply
 from node.store.replica import differences
+from node.store.replica.shared_entries import CHANGES
+from node.v1.shared_pb2 import InstanceChanges
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.conformance.delivery_backends import ClusterBackend
@@ -19,7 +22,7 @@ from tests.simulation.protocol_servers import ProtocolCluster
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.admin import alter
 from tests.simulation.shared.copies import parked_queues
-from tests.simulation.shared.harness import lead_on, shared_replicas
+from tests.simulation.shared.harness import lead_on, shared_replicas, until_parked
 from tests.simulation.whole.environment import WholeNode
 from tests.simulation.whole.shared_groups import page_violations
 
@@ -89,8 +92,11 @@ def is_level(cluster):
 async def check_follower(cluster, expected):
     """Compares the replicas, and then consumes from node 3."""
     await cluster.until(lambda: is_level(cluster), "a catch-up")
-    await asyncio.sleep(5)
-    assert await page_violations(cluster, {}) == []
+    for _ in range(30):  # The comparison takes checkpoints, after which entries are collected.
+        if not (violations := await page_violations(cluster, {})):
+            break
+        await asyncio.sleep(1)
+    assert not violations
     await lead_on(cluster, shared_replicas(cluster)[0].group_id, 3)
     for queue, bodies in expected.items():
         assert await queue.values() == bodies
@@ -145,12 +151,33 @@ async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch,
     assert streams.data.count(b"<kept>") == 8
 
 
+@pytest.mark.parametrize("rounds", [0, 2])
+@exhaustive
+@with_api(host=NO_TAIL)
+async def test_an_instance_that_has_begun_again_keeps_no_former_batch(cluster, *, rounds):
+    copies = await parked_queues(cluster, {})
+    (queue,) = copies.queues
+    await fill(queue, b"gone")
+    node = await stop_follower(cluster)
+    await until_parked(cluster)
+    deletion = InstanceChanges(deleted=copies.numbers)  # which the catalog does not know of
+    await copies.leader.group.propose(bytes([CHANGES]) + deletion.SerializeToString())
+    queue.via = 2  # Node 1 would continue its producer's sequence.
+    await queue.info()
+    bodies = [body for _ in range(rounds) for body in await fill(queue, b"new")]
+    await asyncio.sleep(3)
+    node.start()
+    await check_follower(cluster, {queue: bodies})
+    assert not stored(node, b"gone")
+
+
 class Encrypted(ProtocolCluster):
     node_type = WholeNode
     first_encrypted_run = 1
     violations = ()  # A key with a user's text fails on this.
 
 
+@exhaustive
 @with_api(kind=Encrypted, host=NO_TAIL)
 async def test_encrypted_nodes_exchange_differences(cluster, *, streams):
     expected = await miss_changes(cluster)
@@ -307,6 +334,44 @@ async def test_a_follower_that_refuses_appends_frees_a_purged_queue(cluster, *, 
     await cluster.until(lambda: stored(node, b"new") >= 4, "the missed records")
     await lead_on(cluster, group_id, 3)
     assert await queue.values() == bodies
+
+
+@exhaustive
+@pytest.mark.parametrize("seed", range(6))
+@with_api(host=NO_TAIL | {"checkpoint_entries_max": 8})
+async def test_replicas_agree_after_random_outages(cluster, *, seed):
+    random = Random(seed)
+    expected = {queue: [] for queue in (await parked_queues(cluster, *[{}] * 4)).queues}
+
+    async def change_queues():
+        for queue in random.choices(list(expected), k=4):
+            action = random.choice(["fill", "fill", "take", "delay", "purge"])
+            if action == "fill":
+                expected[queue] += await fill(queue, b"%d" % random.getrandbits(32))
+            elif action == "take" and (delivered := await queue.get(3)):
+                await queue.settle(delivered, ack={})
+                for one in delivered:
+                    assert one.record.value == expected[queue].pop(0)
+            elif action == "delay":
+                await queue.publish(b"late", delay_ms=3_000_000)
+            elif action == "purge":
+                await purge(queue)
+                expected[queue] = []
+        await asyncio.sleep(random.choice([0, 3]))
+
+    for _ in range(10):
+        node = cluster.nodes[random.choice([2, 3])]
+        await node.crash()
+        await change_queues()
+        node.start()
+        await asyncio.sleep(random.uniform(0, 0.2))
+        await node.crash()
+        node.engine.room_bytes = random.choice([0, 1 << 40])
+        node.start()
+        await change_queues()
+        node.engine.room_bytes = 1 << 40
+        await cluster.until(lambda: is_level(cluster), "a catch-up")
+    await check_follower(cluster, expected)
 
 
 @exhaustive
