@@ -65,7 +65,7 @@ from cluster.readiness import Readiness
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
-from cluster.space import NotEnoughSpace, Purpose, SpaceAccount
+from cluster.space import NotEnoughSpace, Purpose, Reservation, SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
 from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfers
@@ -103,6 +103,7 @@ __all__ = [
     "RaftRefused",
     "RandomSource",
     "RecoveryRefused",
+    "Reservation",
     "SavedTime",
     "SpaceAccount",
     "Throttled",

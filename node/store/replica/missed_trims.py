@@ -15,8 +15,7 @@ import logging
 from collections.abc import Iterator
 from itertools import islice
 
-from cluster.api import Cluster
-from cluster.calls import peer_method
+from cluster.api import Cluster, peer_method
 from cluster.interfaces import CorruptRow, PeerError
 from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.store.replica.local import LocalReplica, LocalReplicas

@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 
-from cluster.api import Cluster, NotEnoughSpace, PeerError, Purpose
-from cluster.calls import peer_method
+from cluster.api import Cluster, NotEnoughSpace, PeerError, Purpose, Reservation, peer_method
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import CorruptRow
-from cluster.space import Reservation
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared.moving import staying_voters
 from node.store.metadata.topics.model import Topic

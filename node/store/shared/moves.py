@@ -18,8 +18,7 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from itertools import count
 
-from cluster.api import Cluster, ControllerUnavailable, NotEnoughSpace
-from cluster.checkpointer import yield_until_writable
+from cluster.api import Cluster, ControllerUnavailable, NotEnoughSpace, Reservation
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import (
     CheckpointMeta,
@@ -31,10 +30,9 @@ from cluster.interfaces import (
     HardState,
     WriteBatch,
 )
-from cluster.space import Reservation
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
-from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_until
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.commands import FinishMove
 from node.store.metadata.shared.model import slot_of_instance
@@ -161,7 +159,8 @@ class Moves:
             if not self._moving_topic(topic.number):
                 return None
             for written_bytes in seed.copy(topic.founders):
-                await yield_until_writable(self._engine)
+                await asyncio.sleep(0)
+                await poll_until(lambda: self._engine.pressure < 1.0, RETRY_S)
                 if self._catalog.topic(topic.number) is None:
                     return None
                 if reservation is not None:
