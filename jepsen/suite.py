@@ -124,6 +124,8 @@ SUITES = {
             Mix("mirror", SITE_FAULTS, TWO_SITES),
             Mix("mirror-forced", SITE_FAULTS, TWO_SITES),
             Mix("log,queue", f"wipe,{THREE_FAULTS}", (TIERED, ENCRYPTED, *SOON_DEAD, IN_TURN)),
+            Mix("outage", "power-loss,power-loss-all", ("--nodes=3", IN_TURN), 60),
+            Mix("outage", "power-loss,kill-worker", (*WORKERS, ENCRYPTED, IN_TURN), 60),
         ),
     ),
 }

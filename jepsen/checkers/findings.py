@@ -48,6 +48,7 @@ KINDS = {
     "torn": "Only some of a transaction's records are stored.",
     "processed-twice": "Two committed transactions consumed the same record.",
     "unbalanced": "Transfers between accounts created or destroyed money.",
+    "stuck": "A step into or out of a full disk did not end, although no fault was active.",
     "exception": "A node logged an exception that is not a failure of its storage.",
 }
 

@@ -17,6 +17,7 @@ from jepsen.checkers.logs import LogChecker
 from jepsen.checkers.mirror import MirrorChecker
 from jepsen.checkers.mqtt import MqttChecker
 from jepsen.checkers.names import NameChecker
+from jepsen.checkers.outage import OutageChecker
 from jepsen.checkers.queues import QueueChecker
 from jepsen.checkers.records import Handler, Records
 from jepsen.checkers.redis import RedisChecker
@@ -36,6 +37,7 @@ AMQP = "amqp"
 BANK = "bank"
 MIRROR, MIRROR_FORCED = "mirror", "mirror-forced"
 MQTT = "mqtt"
+OUTAGE = "outage"
 REDIS = "redis"
 REUSE = "reuse"
 STOMP = "stomp"
@@ -94,6 +96,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [MirrorChecker()]
     if workload == MQTT:
         return [MqttChecker()]
+    if workload == OUTAGE:
+        return [OutageChecker()]
     if workload == REDIS:
         return [RedisChecker()]
     if workload == REUSE:

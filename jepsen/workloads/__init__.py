@@ -22,6 +22,7 @@ from jepsen.workloads.kafka import (
 from jepsen.workloads.log import LogWorkload
 from jepsen.workloads.mirror import ForcedMirrorWorkload, MirrorWorkload
 from jepsen.workloads.mqtt import MqttWorkload
+from jepsen.workloads.outage import OutageWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.redis import RedisWorkload
 from jepsen.workloads.registers import RegistersWorkload
@@ -46,6 +47,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "amqp": AmqpWorkload,
     "redis": RedisWorkload,
     "reuse": ReuseWorkload,
+    "outage": OutageWorkload,
     "stomp": StompWorkload,
     "mqtt": MqttWorkload,
     "compaction": CompactionWorkload,
