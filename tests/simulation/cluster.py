@@ -176,8 +176,11 @@ class SimNode:
             if violation := voter_violation(catalog, group):
                 self.cluster.task_failed("placement", AssertionError(violation))
 
+    def _new_disk(self, _broker: Broker) -> SimDisk:
+        return SimDisk()
+
     def _serve_clients(self, broker: Broker) -> None:
-        self.disk = SimDisk()
+        self.disk = self._new_disk(broker)
         self.spill_files = SimSpillFiles(self.disk)
         options = self.cluster.service_options
         if options.connect_source is ServiceOptions().connect_source:

@@ -12,6 +12,7 @@ from random import Random
 from weakref import ref
 
 from cluster.interfaces import BlobFile, CorruptRow, StorageError, WriteBatch
+from node.store.storage.disk_watch import Disk
 
 Row = tuple[bytes, bytes]
 _CHUNK_KEYS_MAX = 1024
@@ -186,6 +187,7 @@ class MemoryEngine:
     ) -> None:
         self.pressure = 0.0  # for the test to set
         self.room_bytes = disk_bytes  # the same
+        self.shared_disk: Disk | None = None  # the same; it then decides the free space
         self.hangs_s = 0.0  # the same, for one sync
         self.commit_number = self.durable_number = self.recovered_number = 0
         self.lost_durable_data = False
@@ -258,7 +260,8 @@ class MemoryEngine:
         batch.writes = []
         self.commit_number += 1
         self._undo.append((self.commit_number, undo))
-        if self._used_bytes > self._disk_bytes:
+        is_disk_exhausted = self.shared_disk is not None and not self.disk_free_bytes()
+        if self._used_bytes > self._disk_bytes or is_disk_exhausted:
             self._take_back(self.commit_number - 1)
             raise self._failed("no space left on device")
 
@@ -330,7 +333,19 @@ class MemoryEngine:
     def garbage_bytes(self) -> int:
         return 0
 
+    @property
+    def room_bytes(self) -> int:
+        if self.shared_disk is not None:
+            return min(self._room_bytes, self.disk_free_bytes())
+        return self._room_bytes
+
+    @room_bytes.setter
+    def room_bytes(self, size: int) -> None:
+        self._room_bytes = size
+
     def disk_free_bytes(self) -> int:
+        if self.shared_disk is not None:
+            return self.shared_disk.disk_free_bytes()
         return max(0, self._disk_bytes - self._used_bytes)
 
     def close(self) -> None:

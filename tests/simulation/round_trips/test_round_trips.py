@@ -27,6 +27,7 @@ class AllProtocols(AmqpCluster, KafkaCluster):
     node_type = WholeNode
     protocols = tuple(SERVERS)
     first_encrypted_run = 0
+    small_disks = None
 
     def __init__(self, random):
         super().__init__(random, checkpoint_entries_max=1_000, sync_delay_s=lambda: 0.0001)

@@ -43,7 +43,17 @@ class WholeNode(ProtocolNode):
             finally:
                 del self._requests[limit]
 
+    @property
+    def _small_disk(self):
+        disks = self.cluster.small_disks
+        return None if disks is None else disks[self.parent_id or self.node_id]
+
+    def _new_disk(self, broker):
+        return self._small_disk.watch(broker) if self._small_disk else super()._new_disk(broker)
+
     def start(self):
+        if self._small_disk:
+            self._small_disk.attach(self.node_id, self.engine)
         with self._opened_disk(self.runs + 1):
             super().start()
 
@@ -87,6 +97,7 @@ class WholeCluster(Amqp10Cluster, KafkaCluster):
     def __init__(self, random, *, nodes):
         self.faults = None
         self.first_encrypted_run = 0  # of each node, or 0 for none
+        self.small_disks = None  # by machine; see small_disks.py
         self.violations = []
         self.store_users = []  # These clusters share the remote store.
         super().__init__(

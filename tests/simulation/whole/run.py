@@ -154,7 +154,7 @@ async def _traffic(world, focus):
     await cluster.until(lambda: all(map(catalog.topic_by_name, names)), "topics")
     group_ids = tuple(n for topic in catalog.topics_in("default") for n in topic.group_ids)
     cluster.faults = WholeFaults(cluster, world.fork_random(), group_ids)
-    traffic_s = _FOCUSED_TRAFFIC_S if focus else _TRAFFIC_S
+    traffic_s = _FOCUSED_TRAFFIC_S if focus not in ("", "backlogs") else _TRAFFIC_S
     world.ends_at = now() + traffic_s
     async with asyncio.timeout(_CALLS_END_WITHIN_S), TaskGroup("traffic") as tasks:
         for route in world.layout.routes:
