@@ -44,7 +44,7 @@ _DELETED_PAGES_MAX = 50_000
 _DELETED_PAGES_MIN = 1_000
 _REWRITTEN_BYTES_PER_PAGE = 512  # Each deleted page justifies rewriting this much live data.
 _ALL_GROUPS = -1  # No group has this id.
-_FULL_DISK_ROUNDS = 3  # On a full disk, all tables are compacted after this many intervals.
+_FULL_DISK_ROUNDS = 3  # On a full disk, the fewest intervals between compactions of all tables.
 _FAILURE_ROUNDS = 6  # A failed step is repeated after this many intervals.
 
 
@@ -221,7 +221,9 @@ class Reclaimer:
         if stored_bytes < thresholds.freed_bytes_min:
             return False
         if self._compacted_all_in is not None:
-            is_overdue = self._round - self._compacted_all_in >= _FULL_DISK_ROUNDS
+            # Large tables would otherwise be rewritten without pause while the disk stays full.
+            rounds = self._files.table_bytes() // self.options.garbage_bytes_max
+            is_overdue = self._round - self._compacted_all_in >= max(rounds, _FULL_DISK_ROUNDS)
             return thresholds is _FULL_DISK and is_overdue
         is_cheap = self._files.table_bytes() <= stored_bytes // 16
         has_excess = stored_bytes >= live_bytes * 5 // 4 + self.options.garbage_bytes_max
@@ -259,6 +261,11 @@ class Reclaimer:
         budget_bytes = (self.space.spare_bytes(Purpose.COMPACTION) - table_bytes) // 3
         if self._files.pinned_bytes() > max(0, budget_bytes):
             return False  # Until a backup or a catch-up ends, each step would only take space.
+        # If it can, a step stays above the levels at which the node stops accepting or replicating.
+        for purpose in (Purpose.MOVE, Purpose.CATCH_UP):
+            margin_bytes = self.space.spare_bytes(purpose) - table_bytes
+            if margin_bytes >= files[0].live_bytes:
+                budget_bytes = min(budget_bytes, margin_bytes * 3 // 4)
         sums = list(accumulate(file.live_bytes for file in files))
         count = max(1, bisect_right(sums, budget_bytes))
         with self._step(table_bytes + sums[count - 1]):

@@ -137,6 +137,27 @@ async def test_a_full_disk_is_freed_in_steps_that_fit(store, is_counted):
 
 
 @pytest.mark.longer
+async def test_a_step_does_not_make_the_disk_full(store):
+    await store.fill(6)
+    store.leave_free(RESERVE + 3 * MIB)
+    store.trim(store.logs[0], 1)
+    await store.reclaim()
+    assert store.used_bytes() < 13.5 * MIB
+    first_step = next(filter(None, store.rewritten_blob_bytes()))
+    assert first_step < 3 * MIB
+
+
+@pytest.mark.longer
+async def test_large_tables_on_a_full_disk_are_compacted_less_often(store):
+    await store.fill(3, SMALL)
+    store.reclaimer.options = ReclaimOptions(garbage_bytes_max=MIB, disk_free_bytes_min=RESERVE)
+    store.leave_free(RESERVE - MIB)
+    compacted = store.record_compactions()
+    await store.reclaim(12)
+    assert len(compacted) == 2
+
+
+@pytest.mark.longer
 async def test_a_deleted_group_is_compacted_alone_if_the_others_have_large_tables(store):
     await store.fill(9, SMALL)
     compacted, gone = store.record_compactions(), store.logs.pop()
