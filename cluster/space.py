@@ -2,14 +2,15 @@
 
 A failed write stops the node. A compaction, a catch-up or a move therefore reserves its space
 before it starts. Each purpose must leave some space free for the more urgent ones, and all of them
-for votes and settlements, which reserve nothing.
+for votes and settlements, which reserve nothing. The workers of a node share its disk, and so see
+each other's reservations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from cluster.interfaces import Engine
@@ -35,16 +36,46 @@ class NotEnoughSpace(Exception):
         super().__init__(f"it needs {needed_mib} MiB of disk space, and lacks {lacking_mib} MiB")
 
 
+class ReservedTotals:
+    """Sums the reservations on a disk, in memory that the processes of its workers can share.
+
+    Each worker has one integer per purpose, which nobody else writes while it runs.
+    """
+
+    BYTES_PER_WORKER = 8 * len(Purpose)
+
+    def __init__(self, memory: memoryview | None = None, worker: int = 0) -> None:
+        if memory is None:
+            memory = memoryview(bytearray(self.BYTES_PER_WORKER))
+        cells = memory.cast("q")
+        self._columns = {purpose: cells[n :: len(Purpose)] for n, purpose in enumerate(Purpose)}
+        self._worker = worker
+
+    def add(self, purpose: Purpose, size_bytes: int) -> None:
+        self._columns[purpose][self._worker] += size_bytes
+
+    def total(self, *purposes: Purpose) -> int:
+        return sum(sum(self._columns[purpose]) for purpose in purposes)
+
+    def clear(self) -> None:
+        """Releases what the worker held when its process ended."""
+        for column in self._columns.values():
+            column[self._worker] = 0
+
+
 @dataclass(eq=False, slots=True)
 class Reservation:
     """The space that a task has yet to fill."""
 
     purpose: Purpose
     size_bytes: int
+    totals: ReservedTotals = field(default_factory=ReservedTotals)
 
     def wrote(self, size_bytes: int) -> None:
         """Returns a part of the reservation, since the free space now reflects it."""
-        self.size_bytes = max(0, self.size_bytes - size_bytes)
+        returned_bytes = min(size_bytes, self.size_bytes)
+        self.size_bytes -= returned_bytes
+        self.totals.add(self.purpose, -returned_bytes)
 
 
 class SpaceAccount:
@@ -53,18 +84,21 @@ class SpaceAccount:
     def __init__(self, engine: Engine, *, room_bytes_min: int) -> None:
         self._engine = engine
         self._room_bytes_min = room_bytes_min
-        self._reservations: list[Reservation] = []
+        self._totals = ReservedTotals()
+
+    def share(self, totals: ReservedTotals) -> None:
+        """Joins the other workers on this disk. Call it before the first reservation."""
+        self._totals = totals
 
     def spare_bytes(self, purpose: Purpose) -> int:
         """Returns how much can be reserved now, which may be negative. Raises StorageError."""
-        reserved_bytes = sum(one.size_bytes for one in self._reservations)
+        reserved_bytes = self._totals.total(*Purpose)
         floor_bytes = int(purpose.value * self._room_bytes_min)
         return self._engine.room_bytes - reserved_bytes - floor_bytes
 
     def incoming_bytes(self) -> int:
         """Returns the reserved space that will stay occupied, and that new records cannot have."""
-        lasting = (one for one in self._reservations if one.purpose is not Purpose.COMPACTION)
-        return sum(one.size_bytes for one in lasting)
+        return self._totals.total(Purpose.CATCH_UP, Purpose.MOVE)
 
     def reserve_bytes(self) -> int:
         """Returns what a full disk can store until it stops replicating. Raises StorageError."""
@@ -83,12 +117,13 @@ class SpaceAccount:
     @contextmanager
     def reserve(self, size_bytes: int, purpose: Purpose) -> Iterator[Reservation]:
         """Holds space until the block ends. Raises NotEnoughSpace or StorageError."""
-        spare_bytes = self.spare_bytes(purpose)
-        if size_bytes > spare_bytes:
-            raise NotEnoughSpace(size_bytes, spare_bytes)
-        reservation = Reservation(purpose, size_bytes)
-        self._reservations.append(reservation)
+        reservation = Reservation(purpose, size_bytes, self._totals)
+        # Adding before checking keeps two workers from taking the same space.
+        self._totals.add(purpose, size_bytes)
         try:
+            left_bytes = self.spare_bytes(purpose)
+            if left_bytes < 0:
+                raise NotEnoughSpace(size_bytes, left_bytes + size_bytes)
             yield reservation
         finally:
-            self._reservations.remove(reservation)
+            reservation.wrote(reservation.size_bytes)

@@ -43,6 +43,7 @@ from cluster.interfaces import (
     Transport,
 )
 from cluster.peer_server import PeerServer
+from cluster.space import ReservedTotals
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
@@ -129,6 +130,7 @@ class Supervision(Protocol):
 
     is_retiring: bool
     lock: int  # This descriptor holds the lock of the node's data directory.
+    reserved: ReservedTotals
 
     def attach(self, node: Node | None) -> None:
         """Names the Node that the process runs now."""
@@ -198,6 +200,8 @@ class Node:
             endpoint=config.peer_advertise,
         )
         broker = self.broker = self._broker(folder, identity)
+        if self._supervision is not None:
+            broker.cluster.space.share(self._supervision.reserved)
         _name_from_catalog(config, broker)
         watch = self._disk_watch(folder, broker)
         services = self.services = self._services(folder, broker, watch)

@@ -113,6 +113,8 @@ EXCEPTIONS = {
         *_each("cluster", "identity multiplexer peer_server transport"),
         *_TLS,
     ),
+    # The supervisor clears the reservations of a worker without importing a whole cluster.
+    ("node.server",): ("cluster.space",),
     # A salvage marks the replicas that it has rebuilt.
     ("node.store.salvage.replicas",): ("cluster.salvaged",),
     # A salvage gives the groups that it finds a place in the catalog.

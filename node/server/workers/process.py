@@ -48,7 +48,7 @@ class WorkerProcess:
     It imports the broker, and then opens nothing until `assign` is called.
     """
 
-    def __init__(self, config: NodeConfig, *, is_retiring: bool, lock: int) -> None:
+    def __init__(self, config: NodeConfig, *, is_retiring: bool, lock: int, space: int) -> None:
         """Raises OSError if the process cannot be created."""
         self.status = channel.Status()
         self.failure: StartupError | None = None
@@ -63,7 +63,7 @@ class WorkerProcess:
         self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._peers.setblocking(False)
         self._assignment: channel.Assignment | None = channel.Assignment(
-            config, is_retiring, lock, their_peers.fileno()
+            config, is_retiring, lock, space, their_peers.fileno()
         )
         with their_end, their_peers:
             self._process = subprocess.Popen(
@@ -71,7 +71,7 @@ class WorkerProcess:
                 [sys.executable, "-P", "-m", WORKER_MODULE, str(config.worker)],
                 stdin=subprocess.DEVNULL,
                 # Each worker holds the lock, so the directory is locked until the last has died.
-                pass_fds=(their_end.fileno(), their_peers.fileno(), lock),
+                pass_fds=(their_end.fileno(), their_peers.fileno(), lock, space),
                 env={
                     **os.environ,
                     "PYTHONPATH": os.pathsep.join(sys.path),

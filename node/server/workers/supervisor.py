@@ -30,7 +30,7 @@ from node.base.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
 from node.server.tls_setup import load_tls
-from node.server.workers import directories, ports
+from node.server.workers import directories, ports, reserved_space
 from node.server.workers.channel import NodeReadiness, Roster
 from node.server.workers.metrics import NodePages, combine, cumulative
 from node.server.workers.process import HUNG_AFTER_TICKS, TICK_S, Slot, WorkerProcess, reap_orphans
@@ -59,7 +59,9 @@ async def supervise(config: NodeConfig) -> int:
     async with contextlib.AsyncExitStack() as resources:
         lock = lock_folder(config.data_dir)
         resources.callback(os.close, lock)
-        return await Supervisor(config, lock).run(resources)
+        space = reserved_space.create()
+        resources.callback(os.close, space)
+        return await Supervisor(config, lock, space).run(resources)
 
 
 class Supervisor:
@@ -69,9 +71,10 @@ class Supervisor:
     the cluster has removed it. Its directory is then deleted.
     """
 
-    def __init__(self, config: NodeConfig, lock: int) -> None:
+    def __init__(self, config: NodeConfig, lock: int, space: int) -> None:
         self._config = config
         self._lock = lock  # The descriptor that locks the data directory. Workers inherit it.
+        self._space = space  # See reserved_space.py.
         self._slots: dict[int, Slot] = {}  # by worker number
         self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
         self._worker_tasks = TaskGroup("workers", on_failure=self._task_failed)
@@ -170,13 +173,16 @@ class Supervisor:
     async def _run_once(self, slot: Slot) -> startup.StartupError:
         """Returns why the process ended."""
         try:
-            process = WorkerProcess(slot.config, is_retiring=slot.is_retiring, lock=self._lock)
+            process = WorkerProcess(
+                slot.config, is_retiring=slot.is_retiring, lock=self._lock, space=self._space
+            )
         except OSError as error:
             return startup.StartupError(f"worker {slot.config.worker} got no process: {error}")
         logger.info("worker %d is process %d", slot.config.worker, process.pid)
         slot.process = process
         code = await process.run(self._reconcile)
         slot.process = None
+        reserved_space.totals_of(self._space, slot.config.worker).clear()
         self._ended_counters = combine((*self._ended_counters, *cumulative(process.families)))
         self._reconcile()
         if process.failure is not None:
