@@ -47,6 +47,7 @@ Random(0).shuffle(_RARE_PAIRS)
 # The periods have no common factor, with each other or with the choice of the event loop.
 _PAIR_EVERY = 5
 _OPERATOR_EVERY = 3
+_BACKLOG_EVERY = 11
 _DEPLOYMENT_PERIOD = 7
 _DEPLOYMENTS_PER_PERIOD = 3
 
@@ -61,6 +62,8 @@ def required_features(seed):
         required.add("operator")
     if seed % _DEPLOYMENT_PERIOD < _DEPLOYMENTS_PER_PERIOD:
         required.add("deployments")
+    if seed % _BACKLOG_EVERY == _BACKLOG_EVERY - 1 and not required:  # Its clients have no logins.
+        required.add("backlogs")
     return required
 
 

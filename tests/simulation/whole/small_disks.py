@@ -4,6 +4,9 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import partial
 
+from cluster.space import ReservedTotals
+from cluster.worker_address import WORKER_ID_STEP
+from node.base.config import WORKERS_MAX
 from node.store.storage.disk_watch import DiskWatch
 from node.store.storage.reclaim import ReclaimOptions
 
@@ -16,12 +19,15 @@ class SmallDisk:
     def __init__(self):
         self._total_bytes = 1 << 40
         self._engines = {}  # by node id
+        self._reserved = memoryview(bytearray(WORKERS_MAX * ReservedTotals.BYTES_PER_WORKER))
 
     def attach(self, node_id, engine):
         self._engines[node_id] = engine
         engine.shared_disk = self
 
     def watch(self, broker):
+        worker = broker.me.node_id // WORKER_ID_STEP
+        broker.cluster.space.share(ReservedTotals(self._reserved, worker))
         watch = DiskWatch(
             self,
             disk_free_bytes_min=FREE_BYTES_MIN,

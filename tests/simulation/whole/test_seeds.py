@@ -59,6 +59,13 @@ def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
     assert report.facts["deployment: messages judged"] > 0
 
 
+@pytest.mark.parametrize("seed", tiered(range(2, 22), quick=0, longer=2))
+def test_one_remedy_restores_a_cluster_whose_disks_are_full(seed):
+    report = run_seed(seed, "backlogs")
+    assert report.failure() == ""
+    assert report.facts["backlog: returning to health"] == 1
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

@@ -14,6 +14,7 @@ from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.cli.nodes.cluster import problems_of
+from node.protocols.amqp import methods as m
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.matrix import receivers, senders
 from tests.simulation.matrix.clients import Clients
@@ -28,6 +29,7 @@ _DEAD = Queue("outage-dead", "outage-dead")
 _MIB = 1 << 20
 _PADDING_BYTES = 180_000
 _STEP_S_MAX = 60.0
+_REFUSALS_MIN = 10  # in a row, since a full leader refuses only until it has handed over
 _RETURNED_SHARE_MIN = 0.8
 _DEAD_LETTERING = ("reject", "expire", "limit")
 
@@ -48,7 +50,7 @@ class _Outage:
         self._way = random.choice(list(remedies.REMEDIES[self._remedy]))
         self._has_dead_letters = self._remedy in _DEAD_LETTERING and random.random() < 0.7
         self._has_ttls = random.random() < 0.5
-        self._backlog_bytes = random.choice([12, 20, 32]) * _MIB
+        self._backlog_bytes = random.choice([12, 20, 32, 52]) * _MIB
         self._padding = b64encode(random.randbytes(_PADDING_BYTES))
         self._sent = 0
         self._confirmed = set()
@@ -66,6 +68,7 @@ class _Outage:
         async with self._step("using small queues"):
             clients = await self._connect()
             await self._use_small_queue(clients)
+            await self._use_new_queues()
             await self._use_mqtt_session(clients.node)
         async with self._step(f"{self._remedy} ({self._way})"):
             await self._apply_remedy(clients)
@@ -111,6 +114,10 @@ class _Outage:
         for disk in self._disks.values():
             extra_bytes = self._random.choice([0, 0, 2, 8]) * _MIB
             disk.leave_free(small_disks.FREE_BYTES_MIN + self._backlog_bytes + extra_bytes)
+        if len(self._disks) > 1 and self._random.random() < 0.5:
+            # The others can outgrow this disk so far that its node stops replicating.
+            smallest = self._random.choice(list(self._disks.values()))
+            smallest.leave_free(small_disks.FREE_BYTES_MIN + 12 * _MIB)
         rows_max = self._random.choice([40, 200, 200_000])
         for name, module in list(sys.modules.items()):
             if name.startswith("node.") and "QUEUE_ROWS_MAX" in vars(module):
@@ -120,15 +127,16 @@ class _Outage:
     async def _fill(self):
         """One machine may miss the second half, and must then catch up on a disk that fills."""
         machines = list(self._cluster.machines.values())
-        while len(self._confirmed) * len(self._padding) < self._backlog_bytes // 2:
+        for _ in range(self._backlog_bytes // 2 // len(self._padding)):
             await self._publish()
         absent = None
         if len(machines) > 1 and self._random.random() < 0.5:
             absent = self._random.choice(machines)
             await absent.crash()
             self._world.context.append(f"{now():.3f} node {absent.first.node_id} is down")
-        while await self._publish() != "DISK_FULL":
-            pass
+        refusals = 0
+        while refusals < _REFUSALS_MIN:
+            refusals = refusals + 1 if await self._publish() == "DISK_FULL" else 0
         if absent is not None:
             absent.start()
 
@@ -174,6 +182,23 @@ class _Outage:
             await send(clients, _SMALL, send.__name__)
         texts = await remedies.consume(self._random.choice(receivers.RECEIVERS), clients, _SMALL)
         assert set(texts) == {send.__name__ for send in senders.SENDERS}, texts
+
+    async def _use_new_queues(self):
+        """Sends them one message without a confirmation, and one in a transaction."""
+        channel = await self._cluster.channel()
+        await channel.call(m.ExchangeDeclare(exchange="outage", type="fanout"))
+        count = self._random.choice([2, 20])
+        for name in (f"outage-new-{number}" for number in range(count)):
+            await channel.declare(name, durable=True)
+            await channel.call(m.QueueBind(queue=name, exchange="outage"))
+            await channel.consume(name, no_ack=True)
+        channel.publish("", b"plain", exchange="outage")
+        await channel.take(count)
+        await channel.call(m.TxSelect())
+        channel.publish("", b"transacted", exchange="outage")
+        await channel.call(m.TxCommit())
+        await channel.take(count)
+        await channel.client.close()
 
     async def _use_mqtt_session(self, node):
         device = MqttClient(node.mqtt, self._cluster.new_peer())
