@@ -141,3 +141,4 @@ GIVEN_PREFIXES: Final = 26  # An ACL entry on `PREFIX**` matches names as client
 IGNORED_SETTINGS: Final = 27  # The event log names a setting without effect once per resource.
 DERIVED_RECOVERIES: Final = 27  # The catalog learns of its own forced recovery from its log.
 OWED_LETTERS: Final = 27  # A queue records where its waiting dead letters have yet to arrive.
+SHARED_EXPIRIES: Final = 27  # A row of a queue has only the earliest expiry of its records.

@@ -85,8 +85,9 @@ def _check_state(machine: Partition, state: Partition) -> c.CommandRefused | Non
 
 def _adopt_state(machine: Partition, state: Partition) -> None:
     """Takes over the tables. Holes, sizes and the remote part describe this log, so they stay."""
-    if state.machine_version >= features.ACCOUNTS:
-        raise_machine_version(machine, features.ACCOUNTS)
+    for version in (features.ACCOUNTS, features.SHARED_EXPIRIES):  # Older ones misread the tables.
+        if state.machine_version >= version:
+            raise_machine_version(machine, version)
     if state.entries.is_active and machine.entries.is_active:
         machine.entries = state.entries
         machine.idempotence = state.idempotence

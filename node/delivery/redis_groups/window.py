@@ -166,6 +166,8 @@ def _add_waiting(
 
     ready = merge(in_order(backlog.ready), in_order(backlog.suspects))
     for _, _, row_id, base_offset, bits in islice(ready, count):
+        if not backlog.expiry.is_known(row_id, waiting[row_id]):
+            return 0
         for stored, batch_bits in reader.split(base_offset, bits):
             _check_cached(leader, stored)
             ids = index.row_ids(reader.store, stored)

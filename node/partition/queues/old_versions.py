@@ -32,6 +32,7 @@ _TURN_FIELDS_SINCE = {
     "letter_route": features.DEAD_LETTER_OUTCOMES,
     "letter_series_from": features.OWED_LETTERS,
     "letter_copies": features.OWED_LETTERS,
+    "dropped_parts": features.SHARED_EXPIRIES,
 }
 ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
 _EMPTY_TURN = QueueTurn(0)

@@ -13,8 +13,7 @@ from cluster import features
 from node.partition.accounts.account import Cause
 from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dead_letters
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import DeadLetters, History, Lease, Waiting
-from node.partition.queues.tables import WaitingTable
+from node.partition.queues.rows import DeadLetters, History, Lease, Waiting, with_expiry
 from node.partition.queues.turn import (
     CLIENT_EXPIRED,
     FINAL_REASONS,
@@ -47,7 +46,7 @@ class Requeuer:
         self._now_ms = now_ms  # wall time
         self._machine_version = queue.context.machine_version
         is_crowded = 0 < turn.retry_rows_max <= len(queue.waiting)
-        self._retry_rows = RetryRows(queue.waiting) if is_crowded else None
+        self._retry_rows = RetryRows(queue, turn) if is_crowded else None
         # The caches of `_with_failure` and `after_loss`: the last arguments, and their result.
         self._failure_key: tuple[History, str | None] | None = None
         self._failure_result: History | None = None
@@ -195,8 +194,12 @@ class RetryRows:
     reasons of their failed attempts.
     """
 
-    def __init__(self, waiting: WaitingTable) -> None:
-        self._waiting = waiting
+    def __init__(self, queue: Queue, turn: QueueTurn) -> None:
+        self._waiting = queue.waiting
+        self._shares_expiries = queue.context.machine_version >= features.SHARED_EXPIRIES
+        # The leader has planned changes of these rows, without the records that would join.
+        planned = (*turn.dropped, *(sorting.source for sorting in turn.sorted))
+        self._closed = set(planned if self._shares_expiries else ())
         self._row_ids: dict[tuple[int, ...], int] | None = None  # by merge key
 
     def join(self, failed: Waiting, now_ms: int) -> bool:
@@ -207,14 +210,15 @@ class RetryRows:
         next_id = self._waiting.ids.next
         if self._row_ids is None:
             self._row_ids = self._index_newest_rows(next_id)
-        key = _merge_key(failed)
+        key = self._merge_key(failed)
         row_id = self._row_ids.get(key, 0)
         if (row := self._waiting.get(row_id)) is not None:
             first = min(row.base_offset, failed.base_offset)
             bits = row.bits << (row.base_offset - first)
             bits |= failed.bits << (failed.base_offset - first)
             if bits.bit_length() <= _OFFSETS_MAX:
-                merged = replace(row, base_offset=first, bits=bits)
+                earliest_ms = min(row.history.expires_at_ms, failed.history.expires_at_ms)
+                merged = replace(with_expiry(row, earliest_ms), base_offset=first, bits=bits)
                 self._waiting.enlarge(row_id, merged, failed.bits.bit_count())
                 return True
         failed.history = replace(failed.history, attempts=())
@@ -226,24 +230,23 @@ class RetryRows:
         row_ids = {}
         for row_id in range(next_id - _NEWEST_IDS, next_id):
             row = self._waiting.get(row_id)
-            if row and _is_shared(row):
-                row_ids[_merge_key(row)] = row_id
+            if row and _is_shared(row) and row_id not in self._closed:
+                row_ids[self._merge_key(row)] = row_id
         return row_ids
+
+    def _merge_key(self, row: Waiting) -> tuple[int, ...]:
+        history = row.history
+        return (
+            history.delivery_count,
+            history.failed_attempts,
+            history.failed_at_ms // _MINUTE_MS,
+            history.priority,
+            bool(history.expires_at_ms) if self._shares_expiries else history.expires_at_ms,
+            history.tenant,
+            row.due_at_ms,
+        )
 
 
 def _is_shared(row: Waiting) -> bool:
     """Returns whether the row has failed but keeps no details that could differ between records."""
     return row.history.failed_attempts > 0 and not row.history.attempts
-
-
-def _merge_key(row: Waiting) -> tuple[int, ...]:
-    history = row.history
-    return (
-        history.delivery_count,
-        history.failed_attempts,
-        history.failed_at_ms // _MINUTE_MS,
-        history.priority,
-        history.expires_at_ms,
-        history.tenant,
-        row.due_at_ms,
-    )

@@ -53,7 +53,8 @@ class History:
 
     `failed_at_ms` is the wall time of the first failed attempt, or 0. `attempts` has the last
     ATTEMPTS_KEPT failures. Higher priorities are leased first. The records expire at wall time
-    `expires_at_ms`, or never if it is 0. RecordGroup explains `tenant`.
+    `expires_at_ms`, or never if it is 0. From machine version 27 on, some may expire later, which
+    the leader reads from their batches. RecordGroup explains `tenant`.
 
     `was_lost` marks records that a lost consumer held. `is_suspect` marks those that the leader
     must lease in isolation; see `requeuer.after_loss`.
@@ -209,6 +210,12 @@ class Prepared(_Records):
 
 
 Row = Lease | Waiting | DeadLetters | Prepared
+
+
+def with_expiry(row: Waiting, expires_at_ms: int) -> Waiting:
+    if expires_at_ms == row.history.expires_at_ms:
+        return row
+    return replace(row, history=replace(row.history, expires_at_ms=expires_at_ms))
 
 
 def within(row: Row, first: int, count: int) -> int:

@@ -1,7 +1,7 @@
 """Sorts a queue's records into waiting rows, by the attributes that the leader has read from them.
 
 The state machine never parses a record. The leader does, and sends a `Sorting` that groups records
-with the same priority, due time, expiry and tenant.
+by priority, due time, expiry and tenant.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import replace
 from cluster import features
 from node.partition.offset_bits import run_bits
 from node.partition.queues.queue import Queue
-from node.partition.queues.rows import History, Waiting
+from node.partition.queues.rows import History, Waiting, with_expiry
 from node.partition.queues.turn import RecordGroup, Sorting
 
 
@@ -50,8 +50,7 @@ def sort_due_records(queue: Queue, sorting: Sorting) -> None:
         if bits := group.bits & rest:
             rest ^= bits
             if is_retry:
-                history = replace(row.history, expires_at_ms=group.expires_at_ms)
-                queue.waiting.add(replace(row, bits=bits, history=history))
+                queue.waiting.add(with_expiry(replace(row, bits=bits), group.expires_at_ms))
             else:
                 _add_group(queue, row.base_offset, bits, group)
     row = replace(row, due_at_ms=max(row.due_at_ms, sorting.source_due_at_ms))
@@ -69,7 +68,13 @@ def _add_group(queue: Queue, first: int, bits: int, group: RecordGroup) -> None:
     if group.is_deferred and row is not None and row.due_at_ms:
         due_at_ms = min(due_at_ms, row.due_at_ms)
         row = replace(row, due_at_ms=due_at_ms)
-    if row is None or (row.history, row.due_at_ms) != (history, due_at_ms):
+    joined_history = history
+    shares_expiries = queue.context.machine_version >= features.SHARED_EXPIRIES
+    if shares_expiries and group.expires_at_ms and row is not None and row.history.expires_at_ms:
+        earliest_ms = min(group.expires_at_ms, row.history.expires_at_ms)
+        row = with_expiry(row, earliest_ms)
+        joined_history = replace(history, expires_at_ms=earliest_ms)
+    if row is None or (row.history, row.due_at_ms) != (joined_history, due_at_ms):
         waiting.add(Waiting(first, bits, history, group.due_at_ms))
     else:
         joined = replace(row, bits=row.bits | bits << (first - row.base_offset))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import TypeVar
@@ -194,16 +194,27 @@ class WaitingTable(RowTable[rows.Waiting]):
     """Holds the records below the cursor that wait for their first or next lease.
 
     Invariant: `delayed_records` counts the records of the rows with a due time, even a past one.
+
+    `changes` has the ids of the latest changed rows, for WaitingChanges. It is not replicated.
     """
 
-    __slots__ = ("delayed_records",)
+    __slots__ = ("changes", "delayed_records")
 
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
         self.delayed_records = 0
+        self.changes: list[int] = []
+
+    def note_change(self, row_id: int) -> None:
+        """The leader calls this too, when records of a row become due or expire."""
+        self.changes.append(row_id)
+        if len(self.changes) > len(self):  # It has become cheaper to visit all rows.
+            self.changes = []
 
     def add(self, row: rows.Waiting, row_id: int = 0) -> None:
-        self[row_id or self.ids.allocate()] = row
+        row_id = row_id or self.ids.allocate()
+        self[row_id] = row
+        self.note_change(row_id)
         count = row.bits.bit_count()
         self.records += count
         self.delayed_records += count if row.due_at_ms else 0
@@ -211,6 +222,7 @@ class WaitingTable(RowTable[rows.Waiting]):
     def enlarge(self, row_id: int, row: rows.Waiting, added_records: int) -> None:
         """Replaces a row with one that has more records."""
         self[row_id] = row
+        self.note_change(row_id)
         self.records += added_records
         self.delayed_records += added_records if row.due_at_ms else 0
         self.ids.changed_blocks[row_id // rows.ROWS_PER_BLOCK] = None
@@ -229,7 +241,32 @@ class WaitingTable(RowTable[rows.Waiting]):
         if row.bits == bits:
             del self[row_id]
         else:
-            self[row_id] = replace(row, bits=row.bits ^ bits)
+            self[row_id] = rows.Waiting(
+                row.base_offset, row.bits ^ bits, row.history, row.due_at_ms
+            )
+        self.note_change(row_id)
+
+
+class WaitingChanges:
+    """Lets one reader follow a WaitingTable, at a constant average cost for each change."""
+
+    __slots__ = ("_changes", "_position", "_table")
+
+    def __init__(self, table: WaitingTable) -> None:
+        self._table = table
+        self._changes: list[int] | None = None
+        self._position = 0
+
+    def take(self, known: Iterable[int]) -> Sequence[int]:
+        """Returns the ids of at least all rows that were added, changed or removed since the last
+        call. `known` has the rows about which the reader keeps something."""
+        changes = self._table.changes
+        is_continued = changes is self._changes
+        row_ids = changes[self._position :] if is_continued else [*known, *self._table]
+        self._changes = changes
+        if row_ids or not is_continued:
+            self._position = len(changes)
+        return row_ids
 
 
 class PreparedTable(RowTable[rows.Prepared]):

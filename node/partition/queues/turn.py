@@ -106,7 +106,8 @@ class RecordGroup:
     They are added to the waiting row `joins` if it still exists and has the same attributes.
 
     From machine version 5 on, `is_deferred` means that `due_at_ms` is only the earliest due time of
-    the records. They may join a row with another due time, which keeps the earlier one.
+    the records. They may join a row with another due time, which keeps the earlier one. From
+    version 27 on, the same holds for every `expires_at_ms` but 0.
     """
 
     bits: int
@@ -152,6 +153,15 @@ class Eviction:
 
     source: int
     bits: int
+
+
+@dataclass(slots=True)
+class ExpiredPart:
+    """Names the expired records of a waiting row, if any, and the earliest expiry of the rest."""
+
+    source: int
+    bits: int
+    rest_expires_at_ms: int
 
 
 @dataclass(slots=True)
@@ -279,3 +289,4 @@ class QueueTurn:
     # All destinations of some waiting dead letters. Bit 0 stands for `letter_copies_from`.
     letter_copies: tuple[LetterCopies, ...] = ()
     letter_copies_from: int = 0
+    dropped_parts: tuple[ExpiredPart, ...] = ()  # for the `dropped` rows that keep some records

@@ -27,11 +27,12 @@ from node.partition.queues.lease_outcomes import (
 from node.partition.queues.old_versions import ALL_TURN_FIELDS_SINCE, without_newer_fields
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
-from node.partition.queues.rows import Lease, histories_of, within
+from node.partition.queues.rows import Lease, histories_of, with_expiry, within
 from node.partition.queues.sorting import sort_due_records, sort_new_records
 from node.partition.queues.turn import (
     DUE,
     Eviction,
+    ExpiredPart,
     GiveUp,
     QueueTurn,
     SettlementOutcome,
@@ -82,8 +83,10 @@ class TurnApplier:
                 self._close_session(session, is_lost=bool(is_lost))
         if turn.expired:
             self._deadlines().expire_all()
-        for row_id in turn.dropped:
-            self._drop_expired(row_id)
+        if turn.dropped:
+            parts = {part.source: part for part in turn.dropped_parts}
+            for row_id in turn.dropped:
+                self._drop_expired(row_id, parts.get(row_id))
         for sorting in turn.sorted:
             if sorting.source:
                 sort_due_records(queue, sorting)
@@ -229,21 +232,28 @@ class TurnApplier:
 
     # --- removing waiting records ----------------------------------------------------------------
 
-    def _drop_expired(self, row_id: int) -> None:
-        """Removes a waiting row whose time to live has passed."""
+    def _drop_expired(self, row_id: int, part: ExpiredPart | None) -> None:
+        """Removes a waiting row whose time to live has passed, or only its expired `part`."""
         queue = self._queue
         reason = self._turn.dropped_reason
         row = queue.waiting.get(row_id)
         if row is None or not 0 < row.history.expires_at_ms <= self._wall_time_ms:
             return
-        queue.waiting.remove(row_id, row, row.bits)
-        queue.bypass_group(row, row.bits)
+        bits = row.bits
+        rest = row
+        if part is not None:
+            bits &= part.bits
+            rest = with_expiry(row, part.rest_expires_at_ms)
+        queue.waiting.remove(row_id, rest, bits)
+        if not bits:
+            return
+        queue.bypass_group(row, bits)
         if self._machine_version >= features.DROP_COUNTS:
-            queue.dropped.ttl += row.bits.bit_count()
-            self._counts.ttl_dropped_records += row.bits.bit_count()
+            queue.dropped.ttl += bits.bit_count()
+            self._counts.ttl_dropped_records += bits.bit_count()
         if not reason:
-            self._counts.ttl_discarded_records += row.bits.bit_count()
-        self._requeuer.discard(row, row.bits, reason, Cause.TTL)
+            self._counts.ttl_discarded_records += bits.bit_count()
+        self._requeuer.discard(row, bits, reason, Cause.TTL)
 
     def _evict(self, eviction: Eviction) -> None:
         """Removes waiting records that exceed the length limit, or are due to leave a delay

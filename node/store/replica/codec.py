@@ -23,6 +23,7 @@ from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.offset_bits import bytes_of
 from node.partition.queues.turn import (
     Eviction,
+    ExpiredPart,
     GiveUp,
     GrantsAhead,
     LetterCopies,
@@ -381,6 +382,7 @@ _TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] 
     "opened": (_values, partial(_read, SessionOpening)),
     "given_up": (_values, partial(_read, GiveUp)),
     "evicted": (_values, partial(_read, Eviction)),
+    "dropped_parts": (_values, partial(_read, ExpiredPart)),
     "sorted": (_encode_sorting, _decode_sorting),
     "selected": (_encode_selection, _decode_selection),
     "letter_copies": (_values, partial(_read, LetterCopies)),

@@ -14,10 +14,11 @@ from node.delivery.queue.leader import leader_link
 from node.delivery.queue.scheduling import (
     attached,
     classification,
-    delay,
     key_order,
     lease_builder,
+    open_rows,
     scheduler,
+    timetable,
 )
 from node.partition.queues import queue
 
@@ -64,7 +65,12 @@ LIMITS = {
         lambda planner: bool(planner.plan.granted) and planner.plan.has_more_work,
     ),
     "row_span": Limit(
-        [(classification, "ROW_OFFSETS_MAX", 8), (delay, "TIMETABLES_MAX", 1)],
+        [
+            (classification, "ROW_OFFSETS_MAX", 8),
+            (open_rows, "ROW_OFFSETS_MAX", 8),
+            (timetable, "WHOLE_TIMETABLES_MAX", 0),
+            (timetable, "TIMES_KEPT", 2),
+        ],
         lambda planner: sum(not one.source for one in planner.plan.sorted) > 1,
         needs=("delay",),
         excludes=("filter",),

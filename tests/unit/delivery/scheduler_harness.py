@@ -82,6 +82,7 @@ class ScheduledQueue:
                 selected=plan.selected,
                 sorted=tuple(plan.sorted),
                 dropped=plan.dropped,
+                dropped_parts=plan.dropped_parts,
                 evicted=plan.evicted,
                 **changes,
             )

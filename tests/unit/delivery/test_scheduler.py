@@ -165,7 +165,7 @@ async def test_expiry_resumes_when_dead_letters_have_been_moved(
 ) -> None:
     monkeypatch.setattr("node.delivery.queue.scheduling.scheduler.DEAD_LETTERS_MAX", 2)
     q = ScheduledQueue(tmp_path, dead_letter_expired=True)
-    q.produce(Record(ttl_ms=1_000 * n) for n in (1, 2, 3))
+    q.produce(Record(ttl_ms=1_000 * n, priority=n) for n in (1, 2, 3))
     await q.drain(0)
     q.now_ms += 3_000
     await q.turn(dropped_reason="expired")
@@ -213,11 +213,10 @@ async def test_deferred_work_takes_turns_across_iterations() -> None:
 
 async def test_expired_retries_leave_no_timers_behind(tmp_path: Path) -> None:
     q = ScheduledQueue(tmp_path)
-    for _ in range(10):
-        history = History(delivery_count=1, expires_at_ms=q.now_ms + 1_000)
-        first_id, q.queue.next_id = q.queue.next_id, q.queue.next_id + 1_000
-        for row_id in range(first_id, q.queue.next_id):
-            q.queue.waiting[row_id] = Waiting(row_id, 1, history, q.now_ms + DAY_MS)
+    for _ in range(6):
+        q.produce([Record(ttl_ms=1_000)] * 1_000)
+        retries = [(q.lease_of[n], n, 1, 1, q.now_ms + DAY_MS) for n in await q.drain()]
+        q.apply(returned=sum(retries, ()))
         await q.drain(0)
         assert len(q.queue.waiting) == 1_000
         q.now_ms += 1_000

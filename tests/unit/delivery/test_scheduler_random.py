@@ -9,7 +9,7 @@ import pytest
 
 from cluster import features
 from node.base.work import budget
-from node.delivery.queue.scheduling import batch_reader, classification, delay
+from node.delivery.queue.scheduling import batch_reader, classification, open_rows, timetable
 from node.partition.commands import SetMachineVersion
 from quorumq.v1.records_pb2 import Header, Record
 from tests.tiers import tiered
@@ -112,7 +112,9 @@ async def test_exactly_the_deliverable_records_are_leased(
     random = Random(seed)
     monkeypatch.setattr(budget, "SLICE_US", random.choice((20, 100, 5_000)))
     monkeypatch.setattr(classification, "ROW_OFFSETS_MAX", random.choice((16, 4_096)))
-    monkeypatch.setattr(delay, "TIMETABLES_MAX", random.choice((1, 100)))
+    monkeypatch.setattr(open_rows, "ROW_OFFSETS_MAX", classification.ROW_OFFSETS_MAX)
+    monkeypatch.setattr(timetable, "WHOLE_TIMETABLES_MAX", random.choice((0, 100)))
+    monkeypatch.setattr(timetable, "TIMES_KEPT", 2)
     monkeypatch.setattr(batch_reader, "CACHE_BYTES_MAX", random.choice((0, 1 << 20)))
     if seed % 4 < 2:
         monkeypatch.setattr(batch_reader, "_PARSED_RECORDS_MAX", 0)

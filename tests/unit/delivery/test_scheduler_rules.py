@@ -77,7 +77,7 @@ async def test_the_oldest_records_are_dropped_whatever_their_tenants(tmp_path):
 
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 async def test_an_eviction_does_not_visit_every_row(tmp_path, monkeypatch, ordered_by_key):
-    q = ScheduledQueue(tmp_path, ordered_by_key=ordered_by_key)
+    q = ScheduledQueue(tmp_path, version=26, ordered_by_key=ordered_by_key)  # a row for each TTL
     set_rules(q, length_max=500)
     q.produce(Record(key=b"k", ttl_ms=1_000 * n) for n in range(100, 600))
     await q.drain(0)

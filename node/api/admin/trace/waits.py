@@ -79,15 +79,13 @@ def _expires_at_ms(subject: Subject, settings: QueueSettings) -> int:
     by_record_ms = record.expires_at_ms
     if not by_record_ms and record.ttl_ms:
         by_record_ms = stored_ms + record.ttl_ms
-    if settings.rules is None:
-        return by_record_ms
-    if subject.row_id:
-        return subject.row.history.expires_at_ms  # This includes the queue's TTL.
-    queue_ttl_ms = settings.rules.ttl_ms_of(stored_ms)
-    if queue_ttl_ms is None:
-        return by_record_ms
-    by_queue_ms = stored_ms + queue_ttl_ms
-    return min(by_record_ms, by_queue_ms) if by_record_ms else by_queue_ms
+    queue_ttl_ms = None if settings.rules is None else settings.rules.ttl_ms_of(stored_ms)
+    at_ms = by_record_ms
+    if queue_ttl_ms is not None:
+        due_ms = max(stored_ms, record.deliver_at_ms or stored_ms + record.delay_ms)
+        at_ms = min(by_record_ms or due_ms + queue_ttl_ms, due_ms + queue_ttl_ms)
+    # The row has the earliest expiry of its records, which may be postponed for a consumer.
+    return max(at_ms, subject.row.history.expires_at_ms) if at_ms and settings.rules else at_ms
 
 
 def _due_at_ms(subject: Subject) -> int:

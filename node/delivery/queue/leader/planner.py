@@ -31,6 +31,7 @@ from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
+from node.delivery.queue.scheduling.scheduler import TurnPlan
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import ADDRESSED, Append, Stamp
@@ -231,15 +232,7 @@ class LeasePlanner(LeaderPart):
         self._report_supply()
         position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
-        turn.granted = plan.granted
-        turn.selected = plan.selected
-        turn.ahead = plan.ahead
-        turn.grant_terms = plan.grant_terms
-        turn.sorted = tuple(plan.sorted)
-        turn.dropped = plan.dropped
-        turn.evicted = plan.evicted
-        turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
-        turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
+        _copy_plan(plan, turn, settings)
 
     def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
         """Gives requeued records time to be leased again before a full queue evicts them."""
@@ -307,6 +300,19 @@ class LeasePlanner(LeaderPart):
         """Raises RequestRefused if the remote store has failed to supply the next records."""
         if self._needed.failure is not None:
             raise refused_of(self._needed.failure)
+
+
+def _copy_plan(plan: TurnPlan, turn: QueueTurn, settings: QueueSettings) -> None:
+    turn.granted = plan.granted
+    turn.selected = plan.selected
+    turn.ahead = plan.ahead
+    turn.grant_terms = plan.grant_terms
+    turn.sorted = tuple(plan.sorted)
+    turn.dropped = plan.dropped
+    turn.dropped_parts = plan.dropped_parts
+    turn.evicted = plan.evicted
+    turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
+    turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
 
 
 def _eviction_reason(settings: QueueSettings) -> str:

@@ -1,6 +1,6 @@
 """Applies the eligibility policies to the waiting rows of a queue as they change.
 
-A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
 stands for the offset `base_offset + n`. A new or changed row is first *tracked*, which shows it to
 each EligibilityPolicy. It is then *stale* until `_refresh` has intersected the answers of the
 policies, and stored the result in `ready`. A policy makes a row stale again when its answer
@@ -29,6 +29,7 @@ from node.log.read.request import ReceiveLimits
 from node.partition.offset_bits import offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
+from node.partition.queues.tables import WaitingChanges
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 _Record = tuple[int, int]  # a row id, and the record's place (its bit number) in that row
@@ -51,9 +52,13 @@ class BacklogIndex:
         self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
         self._changed = OrderedDict.fromkeys(queue.waiting)  # rows to be tracked again
         self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
-        # The queue's counters at the last `_find_changes`.
-        self._withdrawals = queue.withdrawals
-        self._next_id = queue.next_id
+        queue.waiting.changes = []  # Readers must ask this index about every row.
+        self._changes = WaitingChanges(queue.waiting)
+        self._next_id = queue.next_id  # at the last `_find_changes`
+        # By row: its due records, less those that the state machine counts as not delayed.
+        self._due_corrections: dict[int, int] = {}
+        self._due_correction = 0  # their sum
+        self._due_changes = WaitingChanges(queue.waiting)
         self.now_ms = 0  # the wall time of the last `sync_from_state`
 
         self.ready = ReadyRows()
@@ -64,7 +69,7 @@ class BacklogIndex:
 
         self.classifier = Classifier(queue, reader, settings, groups)
         self.delay = DelayPolicy(queue, reader, weakly(self.mark_changed))
-        self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
+        self.expiry = ExpiryPolicy(queue, reader, self._stale.setdefault)
         self.ttl_review = TtlReview(queue, reader, settings)
         # `_stale.setdefault` is the policies' Invalidate callback: it adds a row id to `_stale`.
         self.oversized = OversizedRecords(self._stale.setdefault)
@@ -80,6 +85,7 @@ class BacklogIndex:
     def configure(self, settings: QueueSettings) -> None:
         self.classifier.configure(settings)
         self.ttl_review.configure(settings)
+        self.expiry.configure(settings.rules)
         has_groups = settings.message_groups or self.groups is not None
         self.ready.is_strict = settings.is_declared or has_groups
         self.ready.interleaves = settings.high_priority_from > 0
@@ -122,30 +128,30 @@ class BacklogIndex:
     @property
     def due_retry_records(self) -> int:
         """How many of the queue's `delayed_records` have become due."""
-        return self._records_in(self.delay.due_retries)
+        rows = map(self._queue.waiting.get, self.delay.due_retries)
+        return sum(row.bits.bit_count() for row in rows if row)
 
     @property
     def due_records(self) -> int:
         """How many waiting records are due and not expired, whichever consumer they wait for."""
-        queue = self._queue
-        retries = self.delay.due_retries
-        expired = (
-            row_id
-            for row_id in self.expiry.expired_rows
-            if row_id in retries
-            or (row_id in queue.waiting and not queue.waiting[row_id].due_at_ms)
-        )
-        due = queue.waiting_records - queue.delayed_records + self.due_retry_records
-        return due - self._records_in(expired)
+        waiting = self._queue.waiting
+        corrections = self._due_corrections
+        if not (self.delay.due_retries or self.expiry.expired_rows or corrections):
+            return waiting.records - waiting.delayed_records
+        for row_id in self._due_changes.take(corrections):
+            self._due_correction -= corrections.pop(row_id, 0)
+            if (row := waiting.get(row_id)) is not None:
+                undelayed = 0 if row.due_at_ms else row.bits.bit_count()
+                if correction := self.due_bits(row_id, row).bit_count() - undelayed:
+                    corrections[row_id] = correction
+                    self._due_correction += correction
+        return waiting.records - waiting.delayed_records + self._due_correction
 
-    def is_due(self, row: Waiting) -> bool:
-        """Returns whether `due_records` includes the row. Delayed ones must be promoted first."""
-        if 0 < row.history.expires_at_ms <= self.now_ms:
-            return False
-        if not row.due_at_ms:
-            return True
-        is_retry = row.history.delivery_count > 0
-        return is_retry and row.due_at_ms <= self.now_ms
+    def due_bits(self, row_id: int, row: Waiting) -> int:
+        """Returns the row's part of `due_records`. Delayed records must be promoted first."""
+        if row.due_at_ms and row_id not in self.delay.due_retries:
+            return 0
+        return row.bits & self.expiry.eligible(row_id, row)
 
     def is_current(self, now_ms: int) -> bool:
         """Returns whether `due_records` is exact at this time."""
@@ -155,9 +161,6 @@ class BacklogIndex:
         next_at_ms = self.next_at_ms or 0
         return not 0 < next_at_ms <= now_ms
 
-    def _records_in(self, row_ids: Iterable[int]) -> int:
-        return sum(row.bits.bit_count() for row in map(self._queue.waiting.get, row_ids) if row)
-
     def needs_isolation(self, row_id: int, row: Waiting) -> bool:
         return row.history.is_suspect and row_id >= self._waived_below
 
@@ -165,6 +168,7 @@ class BacklogIndex:
         """Returns whether only key order keeps these records from being ready."""
         policies = self.delay, self.expiry, self.oversized
         is_held_back = any(bits & ~policy.eligible(row_id, row) for policy in policies)
+        is_held_back |= not self.expiry.is_known(row_id, row)
         return not (is_held_back or self.needs_isolation(row_id, row))
 
     def withhold(self, row_id: int, bits: int) -> None:
@@ -214,8 +218,7 @@ class BacklogIndex:
         return not self._stale
 
     def _find_changes(self) -> None:
-        """Notes the rows that were created, and those that commands other than turns have
-        changed."""
+        """Notes the rows that were created, changed or removed."""
         queue = self._queue
         for row_id in range(self._next_id, queue.next_id):
             if row_id in queue.waiting:
@@ -225,10 +228,10 @@ class BacklogIndex:
             elif self.groups is not None:
                 self.groups.track_held(row_id)
         self._next_id = queue.next_id
-        if self._withdrawals != queue.withdrawals:
-            self._withdrawals = queue.withdrawals
-            for row_id, row in self._tracked.items():
-                if queue.waiting.get(row_id) is not row:  # rows are never changed in place
+        if tracked := self._tracked:
+            for row_id in self._changes.take(tracked):
+                # Rows are never changed in place.
+                if queue.waiting.get(row_id) is not tracked.get(row_id):
                     self._changed[row_id] = None
 
     def _track_changed(self) -> bool:
@@ -243,10 +246,12 @@ class BacklogIndex:
                 self.ready.requeued_at.pop(row_id, None)
             else:
                 if row_id not in self._tracked:
-                    self.classifier.track(row_id, row)
+                    self.classifier.track(row_id, row, self.now_ms)
                     self.ttl_review.track(row_id, row, self.now_ms)
                     if end := self.classifier.requeue_behind(row):
                         self.ready.requeued_at[row_id] = end
+                elif row.due_at_ms and row.bits != self._tracked[row_id].bits:
+                    self.ttl_review.track(row_id, row, self.now_ms)  # Retries may have joined.
                 self._tracked[row_id] = row
             for policy in self._policies:
                 policy.track(row_id, row)
@@ -269,7 +274,7 @@ class BacklogIndex:
         destination = self.suspects if self.needs_isolation(row_id, row) else self.ready
         destination.put(row_id, row, bits)
         if self.evictable is not None:
-            self.evictable.put(row_id, row, row.bits if self.is_due(row) else 0)
+            self.evictable.put(row_id, row, self.due_bits(row_id, row))
         if self._available is not None:
             self._available.put(row_id, row, self._available_bits(row_id, row))
 

@@ -1,6 +1,6 @@
 """Groups records that cannot simply be leased in offset order into waiting rows.
 
-A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
 stands for the offset `base_offset + n`. A *place* is the position of a record in its stored batch.
 
 `scan_ahead` searches the batches after the queue's cursor for those that need rows. `classify` then
@@ -25,7 +25,8 @@ from node.base.work.budget import RECORD_US, ROW_US
 from node.base.work.steps import Steps
 from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
 from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
-from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.delivery.queue.scheduling.expiry import OWN_TIMES, expiries_ms
+from node.delivery.queue.scheduling.open_rows import ROW_OFFSETS_MAX, OpenRows
 from node.delivery.queue.scheduling.ready_rows import tenants_of
 from node.delivery.queue.scheduling.terms import priorities_of, priority_max, priority_range
 from node.delivery.queue.targeting.group_keys import GroupKeys
@@ -39,15 +40,12 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import remote_blocks, until_miss
 from node.store.replica.rows import row_columns, row_features
 from node.store.storage.record_index import RecordRow
-from node.v1.command_pb2 import Columns
 
-ROW_OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _SORTINGS_MAX = 16  # in one turn
 _FILTER_CHARACTERS_PER_US = 20
-_STALE_MAX = 1_000  # entries of `_open_rows` whose rows are gone
 _HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
-_TIMES = FEATURES["delay"] | FEATURES["ttl"]
+_ANY_EXPIRY = -1  # in the key of records that expire at different times
 
 
 class SchedulingKey(NamedTuple):
@@ -70,11 +68,15 @@ class Classification:
     first: int
     count: int = 0
     groups: dict[SchedulingKey, int] = field(default_factory=dict)
+    earliest_expiries_ms: dict[SchedulingKey, int] = field(default_factory=dict)
     unwanted_bits: int = 0
     deferred_until_ms: int = 0
 
-    def add(self, key: SchedulingKey, bits: int) -> None:
+    def add(self, key: SchedulingKey, bits: int, expires_at_ms: int = 0) -> None:
         self.groups[key] = self.groups.get(key, 0) | bits
+        if expires_at_ms:
+            earliest_ms = self.earliest_expiries_ms.get(key, expires_at_ms)
+            self.earliest_expiries_ms[key] = min(earliest_ms, expires_at_ms)
 
 
 def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
@@ -110,6 +112,8 @@ class Classifier:
         self._reader = reader
         self._settings = settings
         self._defers = reader.store.machine.machine_version >= features.PROMOTION
+        self._shares_expiries = reader.store.machine.machine_version >= features.SHARED_EXPIRIES
+        self._handover_ends_ms = 0  # the latest expiry that was postponed for a consumer
         self._selector: Selector | None = None
         self._scanned_to = 0
         # A filter evaluation that a time slice has interrupted: ((offset, filter), its steps).
@@ -118,8 +122,7 @@ class Classifier:
         self._scheduled_end = 0  # Even plain records below this offset are classified.
         self._prioritized_end = 0  # the end of the last batch seen with priorities
         self._addressed_end = 0  # the end of the last redriven batch seen
-        # The newest row for each key and block of offsets, which further records may join.
-        self._open_rows: dict[tuple[SchedulingKey, int], int] = {}
+        self._open_rows = OpenRows(queue.waiting)
         if settings.subject_filter:
             reader.subjects.add(settings.subject_filter)
 
@@ -136,21 +139,15 @@ class Classifier:
         if self._settings.subject_filter:
             self._reader.subjects.remove(self._settings.subject_filter)
 
-    def track(self, row_id: int, row: Waiting) -> None:
+    def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
         """Notes a new row, which later records may join."""
         history = row.history
-        waiting = self._queue.waiting
         if history.delivery_count:
             return
         due_at_ms = _DEFERRED.due_at_ms if row.due_at_ms and self._defers else row.due_at_ms
-        key = SchedulingKey(history.priority, due_at_ms, history.expires_at_ms, history.tenant)
-        self._open_rows[key, row.base_offset // ROW_OFFSETS_MAX] = row_id
-        if len(self._open_rows) > 2 * len(waiting) + _STALE_MAX:
-            self._open_rows = {
-                key_and_block: open_id
-                for key_and_block, open_id in self._open_rows.items()
-                if open_id in waiting
-            }
+        (expiry,) = self._expiry_keys([history.expires_at_ms], now_ms)
+        key = SchedulingKey(history.priority, due_at_ms, expiry, history.tenant)
+        self._open_rows.add(key, row_id, row)
 
     def requeue_behind(self, row: Waiting) -> int:
         """Returns the offset below which records go before a new row, or 0 if it keeps its place.
@@ -216,7 +213,7 @@ class Classifier:
         batch_features = row_features(stored)
         if not batch_features & SCHEDULED:
             return 0
-        if batch_features & _TIMES:
+        if batch_features & OWN_TIMES:
             return None
         self._reader.budget.spend(RECORD_US + stored.record_count // 64)
         lowest, highest = priority_range(batch_features, row_columns(stored), self._settings)
@@ -316,7 +313,7 @@ class Classifier:
         first = queue.cursor
         machine = store.machine
         block = next(remote_blocks(store, first), None)
-        differing = (SCHEDULED if priority_max(self._settings) else _TIMES) | ADDRESSED
+        differing = (SCHEDULED if priority_max(self._settings) else OWN_TIMES) | ADDRESSED
         if block is None or block.base_offset > first or block.features & differing:
             return []
         if self._is_always_needed or (queue.group is not None and queue.group.last_id):
@@ -479,32 +476,41 @@ class Classifier:
             places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
             span.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
             due = [0] * len(places)
+        times_ms = self._expiries_ms(stored, places, now_ms)
         keys = zip(
             priorities_of(columns, places, self._settings),
             [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
-            self._expiries_ms(stored, columns, places, now_ms),
+            self._expiry_keys(times_ms, now_ms),
             self._tenants(stored, places),
             strict=True,
         )
         groups: dict[tuple[int, int, int, int], int] = {}
-        for place, key in zip(places, keys, strict=True):
+        earliest_ms: dict[tuple[int, int, int, int], int] = {}
+        for place, key, at_ms in zip(places, keys, times_ms, strict=True):
+            if at_ms and (key not in earliest_ms or at_ms < earliest_ms[key]):
+                earliest_ms[key] = at_ms
             groups[key] = groups.get(key, 0) | (1 << (place - shift))
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
-            span.add(SchedulingKey(*key), group_bits)
+            span.add(SchedulingKey(*key), group_bits, earliest_ms.get(key, 0))
 
-    def _expiries_ms(
-        self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int
-    ) -> list[int]:
-        appended_ms = stored.append_time_ms
-        if (rules := self._settings.rules) is None:
-            return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, places)
-        times = declared_expiries_ms(appended_ms, columns, places, rules.ttl_ms_of(appended_ms))
+    def _expiries_ms(self, stored: RecordRow, places: Sequence[int], now_ms: int) -> list[int]:
+        times = expiries_ms(self._reader, stored, places, self._settings.rules)
+        if self._settings.rules is None:
+            return times
         for n in range(min(self._promised, len(times))):
-            if times[n]:
-                times[n] = max(times[n], now_ms + _HANDOVER_MS)
+            if 0 < times[n] <= now_ms + _HANDOVER_MS:
+                times[n] = self._handover_ends_ms = now_ms + _HANDOVER_MS
         self._promised -= len(times)
         return times
+
+    def _expiry_keys(self, times_ms: list[int], now_ms: int) -> list[int]:
+        """Returns what stands for each expiry in a key. Only its row remembers that an expiry was
+        postponed, so no record that expires earlier may join that row."""
+        if not self._shares_expiries:
+            return times_ms
+        ends_ms = self._handover_ends_ms
+        return [ms if not ms or now_ms < ms <= ends_ms else _ANY_EXPIRY for ms in times_ms]
 
     def _tenants(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int]:
         if not places or not self._settings.tenant_header:
@@ -517,24 +523,15 @@ class Classifier:
         `closed`."""
         groups = [RecordGroup(span.unwanted_bits, is_unwanted=True)] if span.unwanted_bits else []
         for key, bits in span.groups.items():
-            group = RecordGroup(bits, key.priority, key.due_at_ms, key.expires_at_ms)
+            expires_at_ms = span.earliest_expiries_ms.get(key, 0)
+            group = RecordGroup(bits, key.priority, key.due_at_ms, expires_at_ms)
             group.tenant = key.tenant
             if key == _DEFERRED:
                 group.due_at_ms = span.deferred_until_ms
                 group.is_deferred = True
             # A row with a shared due time may have a timetable by now, which is not read again.
             if not 0 < key.due_at_ms <= now_ms:
-                row_id = self._open_row(key, span)
+                row_id = self._open_rows.find(key, span.first, span.count)
                 group.joins = 0 if row_id in closed else row_id
             groups.append(group)
         return Sorting(span.first, span.count, tuple(groups))
-
-    def _open_row(self, key: SchedulingKey, span: Classification) -> int:
-        """Returns a row with this key whose span can include the records, or 0."""
-        block = span.first // ROW_OFFSETS_MAX
-        lowest = span.first + span.count - ROW_OFFSETS_MAX
-        for row_id in (self._open_rows.get((key, at), 0) for at in (block, block - 1)):
-            row = self._queue.waiting.get(row_id)
-            if row is not None and lowest <= row.base_offset <= span.first:
-                return row_id
-        return 0

@@ -11,24 +11,19 @@ similar due times, and they are leased directly from it.
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 
 from cluster import features
-from node.base.work.budget import RECORD_US, ROW_US
+from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import Invalidate
-from node.partition.offset_bits import bits_at, offsets_of
+from node.delivery.queue.scheduling.timetable import Timetable
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.store.replica.fetching import until_miss
+from node.store.storage.record_index import RecordRow
 
 TICK_MS = 250
-TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
-_PLACE_BITS = 17  # enough for the largest batch
 _STALE_MAX = 1_000  # obsolete timers in the heap
 _OVERDUE = 0  # in place of a timer's time. No timer is earlier, so none can replace it.
 
@@ -65,30 +60,6 @@ def shared_due_ms(due_ms: int, now_ms: int) -> int:
     return step_start_ms - 1  # off the tick
 
 
-@dataclass(slots=True)
-class _Timetable:
-    """Holds the due times of a row's records below bit `end`."""
-
-    end: int = 0
-    due_bits: int = 0
-    # The records that are not due. Each is `(tick << _PLACE_BITS) | place in the row`, which takes
-    # 8 bytes and sorts by due time.
-    entries: array[int] = field(default_factory=lambda: array("Q"))
-
-    @property
-    def next_ms(self) -> int:
-        """When the next record is due, or 0 if all are."""
-        return (self.entries[0] >> _PLACE_BITS) * TICK_MS if self.entries else 0
-
-    def advance(self, now_ms: int) -> None:
-        """Moves the records that have become due from `entries` to `due_bits`."""
-        first_future_entry = (now_ms // TICK_MS + 1) << _PLACE_BITS
-        if count := bisect_left(self.entries, first_future_entry):
-            places = [entry % (1 << _PLACE_BITS) for entry in self.entries[:count]]
-            self.due_bits |= bits_at(places, self.end)
-            del self.entries[:count]
-
-
 class DelayPolicy:
     """Tracks when the waiting rows of a queue are due. It implements EligibilityPolicy.
 
@@ -107,7 +78,7 @@ class DelayPolicy:
         # Each row's valid timer, or _OVERDUE. Entries of `_timers` that differ are obsolete.
         self._timer_of: dict[int, int] = {}
         self._overdue: list[tuple[int, int]] = []  # heap of (base offset, row id)
-        self._timetables: dict[int, _Timetable] = {}
+        self._timetables: dict[int, Timetable] = {}
         self.due_retries: dict[int, None] = {}  # rows that keep a due time although it has passed
         self._newly_due = 0
 
@@ -136,6 +107,7 @@ class DelayPolicy:
             self._set_timer(row_id, row.due_at_ms)
         elif is_retry and row_id not in self.due_retries:
             self.due_retries[row_id] = None
+            self._queue.waiting.note_change(row_id)
             self._newly_due += row.bits.bit_count()
 
     def take_newly_due(self) -> int:
@@ -150,7 +122,7 @@ class DelayPolicy:
         if self._promotes:
             return 0  # Due records are leased only from the rows to which they are promoted.
         timetable = self._timetables.get(row_id)
-        return 0 if timetable is None else timetable.due_bits
+        return 0 if timetable is None else timetable.passed_bits
 
     def advance(self, now_ms: int) -> None:
         """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
@@ -178,19 +150,19 @@ class DelayPolicy:
             self._reader.budget.spend(ROW_US)
             _, row_id = self._overdue[0]
             if (row := self._queue.waiting.get(row_id)) is not None:
-                timetable = self._timetables.setdefault(row_id, _Timetable())
-                if not self._fill_timetable(timetable, row, has_time):
+                timetable = self._timetables.setdefault(row_id, Timetable(row))
+                if not timetable.read(row, self._reader, self._due_ms, self._now_ms, has_time):
                     return
-                timetable.advance(self._now_ms)
+                timetable.advance(self._now_ms, len(self._timetables))
+                next_ms = timetable.next_ms(row)
+                rest_due_ms = next_ms if row.bits & ~timetable.passed_bits else 0
                 if not self._promotes:
                     self._invalidate(row_id)
-                elif bits := timetable.due_bits & row.bits:
-                    yield row_id, bits, timetable.next_ms
+                elif bits := timetable.passed_bits & row.bits:
+                    yield row_id, bits, rest_due_ms
                 del self._timer_of[row_id]
-                if timetable.next_ms:
-                    self._set_timer(row_id, timetable.next_ms)
-                if self._promotes and len(self._timetables) > TIMETABLES_MAX:
-                    del self._timetables[row_id]
+                if rest_due_ms:
+                    self._set_timer(row_id, rest_due_ms)
             heappop(self._overdue)
 
     def _needs_timetable(self, row: Waiting) -> bool:
@@ -213,29 +185,6 @@ class DelayPolicy:
             self._timer_of[row_id] = at_ms
             heappush(self._timers, (at_ms, row_id))
 
-    def _fill_timetable(
-        self, timetable: _Timetable, row: Waiting, has_time: Callable[[], bool]
-    ) -> bool:
-        """Adds the records that the timetable lacks. Returns whether it is complete."""
-        end = timetable.end
-        entries = list[int]()
-        unread_bits = row.bits >> end << end  # clears the bits below `end`
-        for stored, bits in until_miss(self._reader.split(row.base_offset, unread_bits)):
-            shift = row.base_offset - stored.base_offset  # from a place in the row to the batch's
-            places = offsets_of(shift, bits)
-            columns = self._reader.columns(stored)
-            times = wall_times_ms(
-                stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places
-            )
-            entries += [
-                ((due_ms // TICK_MS) << _PLACE_BITS) | (place - shift)
-                for due_ms, place in zip(times, places, strict=True)
-            ]
-            end = bits.bit_length()
-            self._reader.budget.spend(RECORD_US * len(places))
-            if not has_time():
-                break
-        if entries:
-            timetable.end = end
-            timetable.entries = array("Q", sorted([*timetable.entries, *entries]))
-        return not row.bits >> end
+    def _due_ms(self, stored: RecordRow, places: Sequence[int]) -> list[int]:
+        columns = self._reader.columns(stored)
+        return wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)

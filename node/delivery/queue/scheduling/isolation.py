@@ -95,7 +95,7 @@ class SuspectIsolation:
                 row_id, bits, _ = suspects.next()
                 row = self._queue.waiting[row_id]
                 place = first_bit(bits)
-                if leases.capacity <= 0 or not backlog.expiry.eligible(row_id, row):
+                if leases.capacity <= 0 or not backlog.expiry.confirm(row_id, row):
                     return
                 if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
                     stored = reader.find(row.base_offset + place)

@@ -129,7 +129,12 @@ class LengthLimit:
         """Takes the excess from the head of the queue. The turn already removes `leaving`."""
         excess_records = 0
         excess_bytes = 0
-        leaving = [gone for gone in leaving if backlog.is_due(self._queue.waiting[gone.source])]
+        waiting = self._queue.waiting
+        leaving = [
+            Eviction(gone.source, due)
+            for gone in leaving
+            if (due := gone.bits & backlog.due_bits(gone.source, waiting[gone.source]))
+        ]
         if rules.length_max is not None:
             excess_records = backlog.due_records if can_classify else self.ready_records(backlog)
             excess_records -= rules.length_max + sum(gone.bits.bit_count() for gone in leaving)

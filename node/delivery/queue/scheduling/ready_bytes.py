@@ -9,17 +9,20 @@ last bit of each sequence of set bits.
 from __future__ import annotations
 
 from array import array
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import accumulate
 
-from node.base.work.budget import RECORD_US
+from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import run_bits, runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
+from node.partition.queues.tables import WaitingChanges
+
+_RUN_RECORDS_MAX = 4_096
 
 
 class ReadyBytes:
@@ -36,12 +39,15 @@ class ReadyBytes:
         self._queue = queue
         self._reader = reader
         self._seeks = queue.seeks
-        self._synced_at = 0, 0  # the applied index and the wall time
+        self._changes = WaitingChanges(queue.waiting)
+        self._unmeasured: OrderedDict[int, None] = OrderedDict()  # rows that may have changed
+        self._letter_rows: list[int] = []
+        self._letters_seen = 0, 0  # their count and their next number
         # By row id: the row as it was measured, and one size for each of its set bits, in order.
         self._rows: dict[int, tuple[Row, array[int]]] = {}
         self.in_rows = 0
-        # The batches from the cursor on, as (base offset, sums). sums[n] is the size of the batch's
-        # first n records, so there is one more sum than there are records.
+        # Runs of batches from the cursor on, as (base offset, sums). sums[n] is the size of the
+        # run's first n records, so there is one more sum than there are records.
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = 0
         self._scanned_to = 0
@@ -69,13 +75,7 @@ class ReadyBytes:
     def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
         """Measures for one time slice, and returns whether it is done. `with_letters` includes the
         queue's dead letters. Raises as BatchReader does."""
-        moment = self._reader.store.machine.applied_index, backlog.now_ms
-        if self._synced_at == moment:
-            return True
-        is_done = self._sync_ahead() and self._sync_rows(backlog, with_letters)
-        if is_done:
-            self._synced_at = moment
-        return is_done
+        return self._sync_ahead() and self._sync_rows(backlog, with_letters)
 
     def _sync_ahead(self) -> bool:
         """Measures the batches from the cursor on. Returns False if the time slice ends first."""
@@ -98,30 +98,43 @@ class ReadyBytes:
         for stored in reader.scan(max(self._scanned_to, queue.cursor, self._measured_from)):
             if not has_time():
                 return False
-            sizes = (len(record.value) for record in reader.records(stored))
-            sums = array("Q", accumulate(sizes, initial=0))
+            sizes = [len(record.value) for record in reader.records(stored)]
             reader.budget.spend(RECORD_US * stored.record_count)
-            ahead.append((stored.base_offset, sums))
-            self._ahead_bytes += sums[-1]
+            is_adjacent = ahead and stored.base_offset == self._scanned_to
+            if not is_adjacent or len(ahead[-1][1]) > _RUN_RECORDS_MAX:
+                ahead.append((stored.base_offset, array("Q", [0])))
+            _, sums = ahead[-1]
+            sums.extend(accumulate(sizes, initial=sums.pop()))
+            self._ahead_bytes += sum(sizes)
             self._scanned_to = stored.next_offset
         return True
 
     def _sync_rows(self, backlog: BacklogIndex, with_letters: bool) -> bool:
         """Makes `_rows` match the rows that count. Returns False if the time slice ends first."""
-        counted_rows: Mapping[int, Row] = self._queue.waiting
+        letters = self._queue.dead_letters
+        unmeasured = self._unmeasured
+        unmeasured.update(dict.fromkeys(self._changes.take(self._rows)))
+        letters_seen = (letters.records, letters.next_number) if with_letters else (0, 0)
+        if letters_seen != self._letters_seen:
+            self._letters_seen = letters_seen
+            unmeasured.update(dict.fromkeys((*self._letter_rows, *letters)))
+            self._letter_rows = list(letters)
         has_time = self._reader.budget.time_slice()
-        if self._queue.delayed_records or backlog.expiry.expired_rows:
-            counted_rows = {n: row for n, row in self._queue.waiting.items() if backlog.is_due(row)}
-        if with_letters and self._queue.dead_letters:
-            counted_rows = {**counted_rows, **self._queue.dead_letters}
-        for row_id in [row_id for row_id in self._rows if row_id not in counted_rows]:
-            _, sizes = self._rows.pop(row_id)
-            self.in_rows -= sum(sizes)
-        for row_id, row in counted_rows.items():
-            measured, _ = self._rows.get(row_id) or (None, None)
-            is_changed = measured is not row  # Rows are never changed in place.
-            if is_changed and not (has_time() and self._measure(row_id, row, has_time)):
-                return False
+        while unmeasured:
+            row_id = next(iter(unmeasured))
+            row: Row | None = letters.get(row_id) if with_letters else None
+            if (waiting := self._queue.waiting.get(row_id)) is not None:
+                due = backlog.due_bits(row_id, waiting)
+                row = waiting if due == waiting.bits else replace(waiting, bits=due)
+            measured, sizes = self._rows.get(row_id) or (None, ())
+            if row is None or not row.bits:
+                self._rows.pop(row_id, None)
+                self.in_rows -= sum(sizes)
+            elif measured is None or measured.bits != row.bits:
+                self._reader.budget.spend(ROW_US)
+                if not (has_time() and self._measure(row_id, row, has_time)):
+                    return False
+            del unmeasured[row_id]
         return True
 
     def _measure(self, row_id: int, row: Row, has_time: Callable[[], bool]) -> bool:

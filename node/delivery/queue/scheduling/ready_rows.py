@@ -1,6 +1,6 @@
 """Holds the records that wait only for a consumer, in delivery order.
 
-A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
 stands for the offset `base_offset + n`. The order has two levels: the tenant that has received the
 least, and then that tenant's rows by priority and by *rank*, which follows the offsets.
 """

@@ -7,7 +7,7 @@ cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant
 A *turn* is the queue's part of one log entry. The *cursor* is the first offset that the queue has
 not examined. *Plain* records are leased straight from there. The others are first *classified* into
 waiting rows, from which a later turn leases them. A waiting row holds records that share their
-priority, due time and expiry. Bit n of its `bits` stands for the offset `base_offset + n`.
+priority, due time and tenant. Bit n of its `bits` stands for the offset `base_offset + n`.
 
 Delayed records are *promoted* to ordinary rows when they are due. *Suspects* may have crashed a
 consumer, and are leased alone. *Reserves* receive leases ahead of their consumers' credit. All work
@@ -53,13 +53,18 @@ from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, within
-from node.partition.queues.turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
+from node.partition.queues.turn import (
+    Eviction,
+    ExpiredPart,
+    GrantsAhead,
+    RecordGroup,
+    Selection,
+    Sorting,
+)
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.tiering.errors import NotCached
 from node.v1.consume_pb2 import Allow
 
-# A node that crashes may have appended records this long after the time that it last saved.
-_UNSAVED_MS_MAX = 30_000
 _INHERITED_LEASES_SAMPLED = 32
 # Leasing waits this long for the search of an offloaded backlog, which may hold urgent records.
 _PRIORITIES_WAIT_MS = 1_000
@@ -77,6 +82,7 @@ class TurnPlan:
     ahead: GrantsAhead | None = None
     sorted: list[Sorting] = field(default_factory=list)
     dropped: tuple[int, ...] = ()
+    dropped_parts: tuple[ExpiredPart, ...] = ()
     evicted: tuple[Eviction, ...] = ()
     late_acks: Mapping[int, int] = field(default_factory=dict)  # bits that leave waiting rows
     leased_rows: dict[int, None] = field(default_factory=dict)
@@ -230,6 +236,8 @@ class LeaseScheduler:
                 self._fill_plan(leases, now_ms, settings, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.is_partial |= self.groups.are_seen and backlog.groups is None
+            if self._queue.waiting:
+                self._continue_expiry()
             plan.has_more_work |= plan.is_partial
         except NotCached as miss:
             plan.miss = miss
@@ -297,7 +305,9 @@ class LeaseScheduler:
         nothing."""
         review = self.backlog.ttl_review
         machine = self._store.machine
-        if not review or machine.machine_version < features.POLICIES or not self._can_sort_rows():
+        if not review or machine.machine_version < features.POLICIES:
+            return False
+        if self.backlog.is_indexing_keys or (review.adds_rows and not self._can_promote()):
             return False
         self.plan.has_more_work = True
         has_turn = review.claim_turn()
@@ -482,8 +492,8 @@ class LeaseScheduler:
         backlog = self.backlog
         plan = self.plan
         end = self._store.machine.stable_offset
-        if backlog.expiry.expired_rows:
-            plan.dropped = self._rows_to_drop(now_ms, settings)
+        if queue.waiting:
+            self._drop_expired(settings)
         # A single active consumer expects its predecessor's records before newer ones.
         if self.isolation.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)
@@ -548,19 +558,23 @@ class LeaseScheduler:
             self._wait.ends_ms = 0
         return False
 
-    def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
-        """Returns the expired rows, except those that only a jump of the clocks may have
-        expired."""
-        store = self._store
-        confirmed_ms = store.confirmed_ms()
-        newer_from = store.machine.stable_offset
-        if 0 < confirmed_ms < now_ms:
-            margin_ms = min(_UNSAVED_MS_MAX, (now_ms - confirmed_ms) // 2)
-            newer_from = store.offset_appended_at(confirmed_ms + margin_ms + 1)
-        rows = self.backlog.expiry.rows_to_drop(
-            self._droppable_records(settings), confirmed_ms=confirmed_ms, newer_from=newer_from
-        )
-        return tuple(rows)
+    def _drop_expired(self, settings: QueueSettings) -> None:
+        waiting = self._queue.waiting
+        if parts := self.backlog.expiry.parts_to_drop(self._droppable_records(settings)):
+            self.plan.dropped = tuple(part.source for part in parts)
+            self.plan.dropped_parts = tuple(
+                part for part in parts if part.bits != waiting[part.source].bits
+            )
+
+    def _continue_expiry(self) -> None:
+        """Asks for the turn, the fetch or the repair that the search for expired records needs."""
+        expiry = self.backlog.expiry
+        self.plan.is_partial |= expiry.is_behind
+        if expiry.unreadable:
+            error = next(iter(expiry.unreadable.values()))
+            if not isinstance(error, NotCached):
+                raise error
+            self.wanted = error
 
     def _enforce(self, settings: QueueSettings, leases: LeaseBuilder, *, is_scanned: bool) -> bool:
         """Evicts what exceeds the queue's length. Returns whether rows may be leased."""
@@ -687,7 +701,7 @@ class LeaseScheduler:
             row_id, bits, records_max = ready.next()
             row = self._queue.waiting[row_id]
             place = first_bit(bits)
-            if not backlog.expiry.eligible(row_id, row):
+            if not backlog.expiry.confirm(row_id, row):
                 self.plan.is_partial = True  # more rows expired than one time slice could remove
                 return False
             offset = row.base_offset + place
@@ -734,7 +748,7 @@ class LeaseScheduler:
         while ready and reserves and len(ready.records_by_priority) == 1:
             row_id, bits, records_max = ready.next()
             row = self._queue.waiting[row_id]
-            if row.history.delivery_count or not self.backlog.expiry.eligible(row_id, row):
+            if row.history.delivery_count or 0 < row.history.expires_at_ms <= self.backlog.now_ms:
                 return
             stored = self._reader.find(row.base_offset + first_bit(bits))
             if self.groups.detect_in(stored):

@@ -1,9 +1,12 @@
 """Applies a changed TTL of a queue to the records that already wait for a consumer.
 
-A waiting row stores one expiry for all of its records, where 0 means never. Bit n of its `bits`
+A waiting row stores the earliest expiry of its records, where 0 means never. Bit n of its `bits`
 stands for the offset `base_offset + n`. When a policy changes the TTL, the leader *reviews* each
-row: it computes the expiries again from the stored batches, and plans a Sorting, a command that
-moves the records whose expiry differs. Each RecordGroup of a Sorting becomes a new row.
+row. If a record may now expire earlier, it plans a Sorting, a command that moves the records to a
+row with that time. A new leader also merges the rows that differ only in their expiry.
+
+Before machine version 27, all records of a row expire together. The review then computes every
+expiry again from the stored batches, and moves the records for which it differs.
 
 A turn, which is the queue's part of one log entry, either reviews or leases. The review takes every
 turn while it finds expired records, which must not be delivered. After that, the two alternate.
@@ -16,10 +19,11 @@ from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from math import inf
 
-from node.base.records.ingest import FEATURES
-from node.base.work.budget import RECORD_US, ROW_US
+from cluster import features
+from node.base.work.budget import RECORD_US, ROW_US, STORED_BATCH_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.expiry import declared_expiries_ms
+from node.delivery.queue.scheduling.expiry import OWN_TIMES, declared_expiries_ms
+from node.delivery.queue.scheduling.open_rows import OpenRows
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
@@ -35,7 +39,6 @@ _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is g
 _GROUPS_MAX = 256  # in one turn
 _REVIEW_EVERY = 2  # turns, once the review finds no more expired records
 _ALL_BITS = -1  # includes the records that a turn in flight adds to a row
-_OWN_TIMES = FEATURES["delay"] | FEATURES["ttl"]  # marks a batch whose records set these themselves
 
 
 class _Scope(Enum):
@@ -59,6 +62,9 @@ class TtlReview:
     def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
         self._queue = queue
         self._reader = reader
+        self.adds_rows = reader.store.machine.machine_version < features.SHARED_EXPIRIES
+        self._kept_rows = OpenRows(queue.waiting)  # inherited ones, which later ones may join
+        self._merged_below = 0  # a row id
         self._rules = settings.rules
         self._ttl_ms = settings.message_ttl_ms
         self._is_by_policy = "message_ttl_ms" in settings.by_policy
@@ -85,6 +91,7 @@ class TtlReview:
         has_changed = settings.message_ttl_ms != self._ttl_ms or old != new
         if has_changed and (is_by_policy or self._is_by_policy):
             self._pending = OrderedDict.fromkeys(self._queue.waiting, (_ALL_BITS, _Scope.EXACT))
+            self._kept_rows = OpenRows(self._queue.waiting)  # These may have to move now.
             self._may_find_expired = True
             self._changed_at_offset = self._reader.store.machine.next_offset
         self._ttl_ms = settings.message_ttl_ms
@@ -140,6 +147,10 @@ class TtlReview:
         self._reader.budget.spend(ROW_US)
         row_id, (bits, scope) = next(iter(self._pending.items()))
         row = self._queue.waiting.get(row_id)
+        if row is not None and not self.adds_rows:
+            groups = self._move_whole(row_id, row, scope)
+            del self._pending[row_id]
+            return groups
         is_inherited = row_id < self._inherited_below
         if row and is_inherited and scope is _Scope.SHORTEN and self._may_expire_early(row):
             scope = _Scope.EXACT
@@ -165,6 +176,52 @@ class TtlReview:
             self._planned.append((sorting, scope))
         return sorting.groups
 
+    def _move_whole(self, row_id: int, row: Waiting, scope: _Scope) -> tuple[RecordGroup, ...]:
+        """Plans to move all records of the row, if they may expire earlier or can join another."""
+        if _is_deferred(row):
+            return ()
+        history = row.history
+        at_ms = history.expires_at_ms
+        if self._is_by_policy or scope is _Scope.EXACT:
+            by_queue_ms = self._earliest_by_queue_ms(row)
+            at_ms = by_queue_ms if _has_changed(at_ms, by_queue_ms, _Scope.SHORTEN) else at_ms
+        joins = 0
+        if at_ms == history.expires_at_ms:
+            joins = self._row_to_join(row_id, row)
+            if not joins:
+                return ()
+        sorting = _sorting(row_id, row, {at_ms: row.bits})
+        sorting.groups[0].joins = joins
+        self._planned.append((sorting, scope))
+        return sorting.groups
+
+    def _earliest_by_queue_ms(self, row: Waiting) -> int:
+        """Returns a time before which the queue's TTLs expire no record of the row, or 0."""
+        if self._rules is None or self._ttl_ms is None:
+            return 0
+        self._reader.budget.spend(STORED_BATCH_US)
+        oldest_ms = self._reader.find(row.base_offset + first_bit(row.bits)).append_time_ms
+        starts_ms = [oldest_ms]  # when the row's first record under each TTL may have been stored
+        for period in self._rules.earlier_ttls:
+            newest = self._reader.find(row.base_offset + row.bits.bit_length() - 1)
+            if oldest_ms <= period.until_ms < newest.append_time_ms:
+                starts_ms.append(period.until_ms + 1)
+        ttls_ms = {at_ms: self._rules.ttl_ms_of(at_ms) for at_ms in starts_ms}
+        return min((at_ms + ms for at_ms, ms in ttls_ms.items() if ms is not None), default=0)
+
+    def _row_to_join(self, row_id: int, row: Waiting) -> int:
+        """Returns an older row that differs only in its expiry, or 0."""
+        history = row.history
+        is_unseen = self._merged_below <= row_id < self._inherited_below
+        if not is_unseen or history.delivery_count or not history.expires_at_ms:
+            return 0
+        self._merged_below = row_id + 1
+        key = history.priority, history.tenant
+        joins = self._kept_rows.find(key, row.base_offset, row.bits.bit_length())
+        if not joins:
+            self._kept_rows.add(key, row_id, row)
+        return joins
+
     def _needs_review(self, row: Waiting, bits: int, scope: _Scope) -> bool:
         if not bits or _is_deferred(row):
             return False
@@ -181,7 +238,7 @@ class TtlReview:
         if not at_ms:
             return False
         oldest = self._reader.find(row.base_offset + first_bit(row.bits))
-        if self._ttl_ms is None or row_features(oldest) & _OWN_TIMES:
+        if self._ttl_ms is None or row_features(oldest) & OWN_TIMES:
             return True
         return at_ms < oldest.append_time_ms + self._ttl_ms - _SLACK_MS
 
@@ -195,7 +252,7 @@ class TtlReview:
 
     def _expiries(self, row: Waiting, stored: RecordRow, bits: int) -> Iterable[tuple[int, int]]:
         """Returns the correct expiries of the row's records in one batch, each with its bits."""
-        if row_features(stored) & _OWN_TIMES:
+        if row_features(stored) & OWN_TIMES:
             shift = row.base_offset - stored.base_offset
             places = list(offsets_of(shift, bits))  # the positions of the records in the batch
             columns = self._reader.columns(stored)

@@ -1,6 +1,6 @@
 """Indexes by offset the waiting records that some consumer could receive now.
 
-A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
 stands for the offset `base_offset + n`. A *block* is a fixed range of consecutive offsets.
 
 A *lane* orders a part of these records by priority, and then by offset.

@@ -1,6 +1,6 @@
 """Searches a queue's available records for those that match one selector.
 
-A waiting row holds records that share their priority, due time and expiry. Bit n of its `bits`
+A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
 stands for the offset `base_offset + n`. A *block* is a fixed range of consecutive offsets.
 A *lane* orders records by priority and offset, and its *head* is the first of them.
 `below(row, offset)` selects the row's records below an offset. The *equality index* knows of some

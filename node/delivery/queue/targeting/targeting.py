@@ -420,7 +420,7 @@ class Targeting:
         _, offset, row_id = head
         row = self._available.rows[row_id]
         stored = self.reader.find(offset)
-        if not backlog.expiry.eligible(row_id, row):
+        if not backlog.expiry.confirm(row_id, row):
             return False  # The expiry's timers are behind, and ask for another turn.
         if groups is None and self.keys.detect_in(stored):
             return False  # The next turn keeps track of groups.

@@ -1,0 +1,205 @@
+"""Tests that the cost of a queue does not follow its backlog, whatever the TTLs of its records.
+
+Costs are the scheduler's own estimates, which count the rows and records that it visits.
+"""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from cluster import features
+from node.base.work import budget
+from node.delivery.queue.scheduling import scheduler, timetable
+from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
+from node.partition.commands import SetMachineVersion
+from node.partition.offset_bits import offsets_of
+from node.store.metadata.topics.subscription_settings import QueueRules
+from quorumq.v1.records_pb2 import Record
+from tests.tiers import tiered
+from tests.unit.delivery.scheduler_harness import ScheduledQueue
+from tests.unit.delivery.test_ready_bytes import total_of
+
+pytestmark = pytest.mark.longer
+
+STEP_MS = 32_000  # Expiries are not rounded at its multiples.
+DAY_MS = 2_700 * STEP_MS
+OLD_VERSION = features.SHARED_EXPIRIES - 1
+
+
+def declared(folder, version=features.MACHINE_VERSION, **rules):
+    return ScheduledQueue(folder, version, rules=QueueRules(**rules), is_declared=True)
+
+
+def waiting(q):
+    rows = q.queue.waiting.values()
+    in_rows = (offset for row in rows for offset in offsets_of(row.base_offset, row.bits))
+    return [*sorted(in_rows), *range(q.queue.cursor, q.node.store.machine.next_offset)]
+
+
+async def fill(q, count):
+    """Stores records with three priorities and TTLs of one to two days."""
+    random = Random(count)
+    ttls_ms = [random.randrange(DAY_MS, 2 * DAY_MS, STEP_MS) for _ in range(count)]
+    records = [Record(value=b"x", ttl_ms=ms, priority=random.randrange(3)) for ms in ttls_ms]
+    for first in range(0, count, 500):
+        q.produce(records[first : first + 500])
+    await q.drain(0)
+    return records
+
+
+def survivors(records, elapsed_ms):
+    """Returns the offsets of the unexpired records, in the order of delivery."""
+    alive = [offset for offset, record in enumerate(records) if record.ttl_ms > elapsed_ms]
+    return sorted(alive, key=lambda offset: -records[offset].priority)
+
+
+@pytest.fixture
+def costs(monkeypatch):
+    spent, spend = [], budget.WorkBudget.spend
+    monkeypatch.setattr(
+        budget.WorkBudget, "spend", lambda self, us: spent.append(us) or spend(self, us)
+    )
+    return spent
+
+
+async def test_order_and_expiry_hold_far_beyond_the_limit_of_rows(tmp_path, monkeypatch, costs):
+    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 100)
+    q = declared(tmp_path, priority_max=2)
+    records = await fill(q, 12_000)
+    assert q.queue.row_count <= 12
+    q.now_ms += DAY_MS + DAY_MS // 4
+    await q.drain(0)
+    assert waiting(q) == sorted(survivors(records, DAY_MS + DAY_MS // 4))
+
+    costs.clear()
+    q.change_leader()
+    await q.drain(0)
+    assert sum(costs) < len(records) // 10, "a new leader reads no record"
+
+    q.now_ms += DAY_MS // 4
+    assert await q.drain() == survivors(records, DAY_MS + DAY_MS // 2)
+
+
+async def test_a_fixed_ttl_with_slow_arrivals_over_days(tmp_path, costs):
+    q, per_day, daily_costs = declared(tmp_path, message_ttl_ms=2 * DAY_MS), 54, []
+    for day in range(6):
+        costs.clear()
+        q.change_leader()
+        for offset in range(day * per_day, (day + 1) * per_day):
+            q.now_ms += DAY_MS // per_day
+            q.produce([Record()])
+            await q.drain(0)
+            assert waiting(q) == list(range(max(0, offset + 1 - 2 * per_day), offset + 1))
+            assert q.queue.row_count == 1
+        daily_costs.append(sum(costs))
+    assert daily_costs[1] < 1.2 * daily_costs[0]
+    assert daily_costs[5] < 1.2 * daily_costs[2]
+
+
+async def test_the_rows_of_an_earlier_version_are_merged(tmp_path, monkeypatch):
+    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 2_000)
+    q = declared(tmp_path, OLD_VERSION, priority_max=2)
+    records = await fill(q, 6_000)
+    assert q.queue.row_count > 1_000
+    assert q.queue.cursor < len(records)
+    q.node.write(SetMachineVersion(q.stamp(), features.MACHINE_VERSION))
+    await q.drain(0)
+    assert q.queue.row_count <= 12
+    q.now_ms += DAY_MS + DAY_MS // 2
+    assert await q.drain() == survivors(records, DAY_MS + DAY_MS // 2)
+
+
+async def test_a_byte_limit_does_not_visit_every_row(tmp_path, monkeypatch):
+    q = declared(tmp_path, OLD_VERSION, length_bytes_max=1_000)  # a row for each TTL
+    await fill(q, 1_000)
+    visited, due_bits = [], BacklogIndex.due_bits
+    monkeypatch.setattr(
+        BacklogIndex, "due_bits", lambda *args: visited.append(1) or due_bits(*args)
+    )
+    for _ in range(100):
+        q.produce([Record(value=b"x")])
+        await q.drain(0)
+    assert waiting(q) == list(range(100, 1_100))
+    assert len(visited) < 100 * 30
+
+
+async def test_retries_share_rows_whatever_their_ttls(tmp_path):
+    q = declared(tmp_path)
+    for steps in range(1, 51):
+        q.produce([Record(ttl_ms=steps * STEP_MS)])
+        await q.drain()
+    for offset in reversed(range(50)):
+        retry = q.lease_of[offset], offset, 1, 1, q.now_ms + 40 * STEP_MS
+        await q.turn(returned=retry, retry_rows_max=1)
+    assert q.queue.row_count == 1
+    q.now_ms += 20 * STEP_MS
+    assert await q.drain() == []
+    assert waiting(q) == list(range(20, 50))
+    q.now_ms += 20 * STEP_MS
+    assert await q.drain() == list(range(40, 50))
+
+
+async def test_a_jump_of_the_clocks_spares_only_the_older_records_of_a_row(tmp_path):
+    q = declared(tmp_path, message_ttl_ms=10 * STEP_MS)
+    q.produce([Record(), Record(ttl_ms=STEP_MS)])
+    await q.drain(0)
+    q.now_ms += DAY_MS
+    q.node.store.confirmed_ms = lambda: q.now_ms - DAY_MS
+    q.produce([Record(ttl_ms=2 * STEP_MS)])
+    await q.drain(0)
+    assert q.queue.row_count == 1
+    q.now_ms += 2 * STEP_MS
+    assert await q.drain() == []
+    assert waiting(q) == [0]
+
+
+@pytest.mark.parametrize("seed", tiered([27, *range(27)], quick=3))
+async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatch, seed):
+    """Mixes TTLs with merged retries, changed policies, rejected turns and new leaders."""
+    random = Random(seed)
+    monkeypatch.setattr(budget, "SLICE_US", random.choice((60, 5_000)))
+    monkeypatch.setattr(timetable, "WHOLE_TIMETABLES_MAX", 0)
+    monkeypatch.setattr(timetable, "TIMES_KEPT", random.choice((1, 256)))
+    q = declared(tmp_path, priority_max=2)
+    sizes = ReadyBytes(q.queue, q.reader)
+    live, leased, due_ms = {}, [], {}
+
+    def has_expired(offset):
+        stored_ms, record = live[offset]
+        ttls_ms = record.ttl_ms, q.settings.message_ttl_ms
+        return any(ms and stored_ms + ms <= q.now_ms for ms in ttls_ms)
+
+    for _ in range(50):
+        q.now_ms += STEP_MS * random.randrange(2)
+        records = [
+            Record(value=bytes(n), priority=n % 3, ttl_ms=STEP_MS * random.randrange(12))
+            for n in range(random.randrange(1, 12))
+        ]
+        for offset, record in enumerate(records, q.node.store.machine.next_offset):
+            live[offset] = q.now_ms, record
+        q.produce(records)
+        await q.turn(is_rejected=random.random() < 0.5)
+        retries = []
+        while leased and random.random() < 0.7:
+            offset = leased.pop(random.randrange(len(leased)))
+            due_ms[offset] = (q.now_ms // (4 * STEP_MS) + 1) * 4 * STEP_MS
+            retries += q.lease_of[offset], offset, 1, 1, due_ms[offset]
+        await q.turn(returned=tuple(retries), retry_rows_max=1)
+        taken = await q.drain(random.randrange(4))
+        assert not any(map(has_expired, taken))
+        leased += taken
+        for is_policy_changed in (False, random.random() < 0.2):
+            if is_policy_changed:
+                ttl_ms = random.choice((None, 2 * STEP_MS, 6 * STEP_MS))
+                rules = replace(q.settings.rules, message_ttl_ms=ttl_ms)
+                q.settings = replace(q.settings, rules=rules, by_policy={"message_ttl_ms"})
+            if random.random() < 0.1:
+                q.change_leader()
+            await q.drain(0)
+            live = {n: live[n] for n in live if n in leased or not has_expired(n)}
+            assert waiting(q) == sorted(live.keys() - set(leased))
+            ready = [live[n][1] for n in waiting(q) if due_ms.get(n, 0) <= q.now_ms]
+            assert q.scheduler.ready_records == len(ready)
+            assert await total_of(sizes, q) == sum(len(record.value) for record in ready)
