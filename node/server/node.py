@@ -215,7 +215,7 @@ class Node:
         )
         if self._tls is not None:
             self._tasks.start(self._tls.watch_files(), name="TLS files")
-        self._watch_process(folder, broker)
+        self._watch_process(folder, broker, services)
         # Finding the cluster can take long, and liveness probes must succeed meanwhile.
         await self._show_metrics(broker, folder, watch, services)
         parts = self._server_parts(broker, services)
@@ -274,7 +274,7 @@ class Node:
             self._tasks.start(self._encryption.watch_keys(), name="encryption keys")
         return folder
 
-    def _watch_process(self, folder: DataFolder, broker: Broker) -> None:
+    def _watch_process(self, folder: DataFolder, broker: Broker, services: Services) -> None:
         def empty_caches() -> None:
             folder.database.release_memory()  # It writes the open batch first.
             broker.tail_budget.shrink(0)
@@ -286,7 +286,13 @@ class Node:
         self._tasks.start(idle_memory.release_when_idle(empty_caches), name="idle memory")
         if limit := self.config.process_memory_limit:
             release = partial(idle_memory.release, empty_caches)
-            watching = watch_memory(self.counters, limit, measure=resident_bytes, release=release)
+            watching = watch_memory(
+                self.counters,
+                limit,
+                measure=resident_bytes,
+                release=release,
+                block_publishers=services.block_publishers,
+            )
             self._tasks.start(watching, name="memory watch")
 
     async def _find_cluster(self, broker: Broker) -> None:

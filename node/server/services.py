@@ -357,7 +357,14 @@ class Services:
         )
         leader = RedisStreamLeader(self._producing.node, self._access)
         self._entries = RedisStreamService(
-            self._cluster, router, self._access, leader, self._events, self._random, self._tasks
+            self._cluster,
+            router,
+            self._access,
+            leader,
+            self._events,
+            self._random,
+            self._tasks,
+            self._producing.queues.gate,
         )
 
     def _build_admin(self) -> None:
@@ -745,6 +752,10 @@ class Services:
         """Returns the number of batches that wait for a leader or for capacity."""
         return self._producing.queues.waiting
 
+    def block_publishers(self, is_blocked: bool) -> None:
+        """Makes this node's clients wait with new records. Accepted ones are still stored."""
+        self._producing.queues.gate.set_closed(is_blocked and not self.draining.is_set())
+
     def start_draining(self) -> None:
         """Asks readers to move to other nodes. All requests are still served."""
         self.draining.set()
@@ -752,6 +763,7 @@ class Services:
     async def stop(self, *, grace_s: float) -> None:
         """Rejects new work, waits up to `grace_s` for accepted work, and ends all tasks."""
         self.draining.set()
+        self.block_publishers(False)
         deadline = Deadline(grace_s)
         self._timer.stop()
         self._mqtt_outbound.stop()

@@ -10,9 +10,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from node.base.cgroups import cgroup_memory_limit
-from node.base.config.settings import SETTINGS, ConfigError, default_of
+from node.base.config.settings import AUTO_WORKERS, SETTINGS, WORKERS_MAX, ConfigError, default_of
+from node.base.cpus import usable_cpus
 
 WORKER_BYTES_MIN = 128 << 20
+_AUTO_WORKER_BYTES_MIN = 256 << 20  # An empty worker uses about half of it.
 # A worker with at least this much memory has the declared defaults.
 FULL_BUDGETS_BYTES = 2 << 30
 _SUPERVISOR_BYTES = 128 << 20
@@ -25,13 +27,22 @@ def worker_memory_limit(limit: int, workers: int) -> int:
     return (limit - min(_SUPERVISOR_BYTES, limit // 8)) // workers
 
 
+def _automatic_workers(limit: int) -> int:
+    """Returns one worker for each CPU, or as many as fit into the node's limit."""
+    workers = min(usable_cpus(), WORKERS_MAX)
+    while limit and workers > 1 and worker_memory_limit(limit, workers) < _AUTO_WORKER_BYTES_MIN:
+        workers -= 1
+    return workers
+
+
 def sized_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Adds `memory_limit` and the budgets to the given settings. Raises ConfigError."""
     workers = given.get("workers", default_of("workers"))
-    limit = given.get("memory_limit")
-    if limit is None:
-        limit = cgroup_memory_limit()
-    elif limit and worker_memory_limit(limit, workers) < WORKER_BYTES_MIN:
+    limit = given["memory_limit"] if "memory_limit" in given else cgroup_memory_limit()
+    if workers == AUTO_WORKERS:
+        workers = _automatic_workers(limit)
+        given = {**given, "workers": workers}
+    if given.get("memory_limit") and worker_memory_limit(limit, workers) < WORKER_BYTES_MIN:
         problem = f"{limit} bytes leave less than {WORKER_BYTES_MIN >> 20} MiB for each worker"
         raise ConfigError("memory_limit", problem)
     if not limit:

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.base.config import values
-from node.base.cpus import usable_cpus
 
 ENVIRONMENT_PREFIX = "QUORUMQ_"
+AUTO_WORKERS = 0  # `sized_settings` replaces it, once the memory is known.
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 ACTIVEMQ_LISTENERS = ("openwire", "stomp", "stomp_websocket")
@@ -149,7 +149,7 @@ def _parse_switch(value: object) -> bool:
 def _parse_workers(value: object) -> int:
     word = str(value).strip().lower()
     if word == "auto":
-        return min(usable_cpus(), WORKERS_MAX)
+        return AUTO_WORKERS
     if not re.fullmatch(r"[0-9]{1,2}", word) or not 1 <= int(word) <= WORKERS_MAX:
         raise values.ValueRefused(f"{value!r} is neither auto nor a number from 1 to {WORKERS_MAX}")
     return int(word)
@@ -189,8 +189,8 @@ class Settings:
     workers: int = _setting(
         1,
         _parse_workers,
-        "Number of worker processes, from 1 to 32, or `auto` for one per available CPU. They share"
-        " `memory_limit`. Other memory and connection limits apply to each worker.",
+        "Number of worker processes, from 1 to 32, or `auto` for one per available CPU and 256 MiB."
+        " They share `memory_limit`. Other memory and connection limits apply to each worker.",
     )
     # This is no setting. In the result of `for_worker`, `node_id` is the worker's member id.
     worker: int = 0

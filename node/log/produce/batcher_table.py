@@ -109,6 +109,9 @@ class BatcherTable:
 
     def full_budget(self, topic: Topic | None) -> Budget | None:
         """Returns a budget that a publisher to the topic has to wait for, if there is one."""
+        gate = self._context.produce.queues.gate
+        if gate.is_closed:
+            return gate
         node_budget = self._context.budget
         if not node_budget.fits(1):
             return node_budget

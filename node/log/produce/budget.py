@@ -55,3 +55,18 @@ class Budget:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         await waiter
+
+
+class Gate(Budget):
+    """A budget without any room while it `is_closed`. Callers wait for it as for any other."""
+
+    def __init__(self) -> None:
+        super().__init__(bytes_max=0, requests_max=1)
+        self.is_closed = False
+
+    def set_closed(self, is_closed: bool) -> None:
+        if is_closed and not self.is_closed:
+            self.take(0)
+        elif self.is_closed and not is_closed:
+            self.give(0)
+        self.is_closed = is_closed

@@ -67,6 +67,7 @@ class BatchingPublisher:
         self._timeouts = PublicationTimeouts()
         self._tasks = tasks
         self.shares = produce.shares
+        self._gate = produce.queues.gate
         self._budget = Budget(bytes_max=bytes_max)
         context = BatcherContext(
             catalog=router.catalog,
@@ -93,7 +94,7 @@ class BatchingPublisher:
     def has_room(self, topics: Sequence[Topic]) -> bool:
         """Returns whether the node and all partitions of these topics can accept another record."""
         if not self._budget.requests:
-            return True
+            return not self._gate.is_closed
         return not any(map(self._batchers.full_budget, topics or (None,)))
 
     async def room(self, topic: Topic | None) -> None:
@@ -116,6 +117,8 @@ class BatchingPublisher:
         `encoded` holds the serialized records. If the caller is cancelled, those that have not
         been sent yet are dropped.
         """
+        if self._gate.is_closed:
+            raise no_room("this node is at its memory_limit")
         deadline = Deadline.of(call)
         await self._router.ensure_cluster_version(features.PROTOCOLS)
         topic = await self._router.topic(name, topic_id, deadline)

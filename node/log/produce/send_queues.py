@@ -13,7 +13,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
 from node.base.shares import Slots
 from node.log.produce.batch import ProducedBatch
-from node.log.produce.budget import ALARMED_BYTES_MAX, Budget
+from node.log.produce.budget import ALARMED_BYTES_MAX, Budget, Gate
 from node.log.produce.keyed_requests import KeyedRequests, KeyedShares
 from node.log.produce.send_context import SendContext
 from node.log.produce.send_queue import SendQueue
@@ -28,6 +28,7 @@ class SendQueues:
 
     def __init__(self, node: SendContext, random: RandomSource, bytes_max: int) -> None:
         self.budget = Budget(bytes_max=bytes_max)
+        self.gate = Gate()  # It is closed while the node is at its memory limit.
         self.shares = Slots("inflight_bytes_max", bytes_max, retry_s=THROTTLE_RETRY_MS / 1000)
         self.keyed = KeyedRequests(node.router, random, self._send)
         self._node = node
@@ -48,6 +49,9 @@ class SendQueues:
         """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown."""
         if self._is_stopping:
             raise draining()
+        # Another node has accepted a forwarded batch, and would fail it after a while.
+        if self.gate.is_closed and not any(batch.leader_term for batch in batches):
+            return self.gate
         if user and not self.shares.fits(user, size):
             return self.shares
         if not self.budget.fits(size):
@@ -79,6 +83,8 @@ class SendQueues:
         self._node.counters.throttled_requests += 1
         if full is self.shares:
             return self.shares.refusal(user)
+        if full is self.gate:
+            return no_room("this node is at its memory_limit")
         return no_room("this node holds as many unanswered bytes as it may")
 
     def add(

@@ -128,7 +128,8 @@ class UnaryProduce:
         is_routed = not request.HasField("partition")  # This node has chosen the partition.
         if self._router.leadership(group_id) is None:
             return None
-        if not self._service.queues.has_room(group_id, len(encoded)):
+        queues = self._service.queues
+        if queues.gate.is_closed or not queues.has_room(group_id, len(encoded)):
             return None
         try:
             publication = self._publisher.submit_anonymous(

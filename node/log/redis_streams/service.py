@@ -29,7 +29,7 @@ from node.base.records.ingest import BatchLimits
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.log.events.service import EventLog
-from node.log.produce.budget import Budget
+from node.log.produce.budget import Budget, Gate
 from node.log.produce.send_queues import draining, no_room
 from node.log.redis_streams.batch import EntryBatch, IdOrFailure, NewEntry, added_of, pause_if_large
 from node.log.redis_streams.expiry import StreamExpiry
@@ -107,7 +107,9 @@ class RedisStreamService:
         events: EventLog,
         random: RandomSource,
         tasks: TaskGroup,
+        gate: Gate,
     ) -> None:
+        self._gate = gate
         self._router = router
         self._random = random
         expiry = StreamExpiry(cluster, router, access, leader.change, events, tasks)
@@ -131,7 +133,8 @@ class RedisStreamService:
 
     @property
     def has_room(self) -> bool:
-        return self._budget.bytes < WAITING_BYTES_MAX and not self._is_stopping
+        is_open = not (self._is_stopping or self._gate.is_closed)
+        return is_open and self._budget.bytes < WAITING_BYTES_MAX
 
     async def wait_for_room(self, deadline: Deadline) -> None:
         while not self.has_room:
@@ -139,7 +142,7 @@ class RedisStreamService:
                 raise draining()
             try:
                 async with asyncio.timeout_at(deadline.at):
-                    await self._budget.given()
+                    await (self._gate if self._gate.is_closed else self._budget).given()
             except TimeoutError:
                 raise no_room("this node holds as many unanswered entries as it may") from None
 

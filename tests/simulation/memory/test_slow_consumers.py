@@ -121,3 +121,19 @@ async def test_an_exclusive_queue_spills_during_an_alarm(cluster):
     assert counters.transient_bytes_now < 200_000
     await channel.consume("own")
     assert await work(channel, 10) == bodies
+
+
+@with_amqp(nodes=1)
+async def test_publishers_wait_at_the_limit_while_consumers_continue(cluster):
+    services = cluster.nodes[1].services
+    channel = await cluster.channel()
+    await channel.declare("q")
+    await publish(channel, "q", [b"before"])
+    services.block_publishers(True)
+    await publish(channel, "q", [b"waits"])
+    await asyncio.sleep(40)
+    assert await (await cluster.channel()).count("q") == 1
+    consuming = await consumer(cluster, "q", prefetch=1)
+    assert await work(consuming, 1) == [b"before"]
+    services.block_publishers(False)
+    assert await work(consuming, 1) == [b"waits"]

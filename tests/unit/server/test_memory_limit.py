@@ -63,21 +63,38 @@ def test_workers_share_the_limit_with_their_supervisor():
         load(memory_limit="256MiB", workers=2)
 
 
-def test_the_alarm_begins_if_releasing_does_not_help_and_ends_well_below():
+@pytest.mark.parametrize(
+    ("limit_mib", "workers"), [(0, 4), (200, 1), (512, 1), (1024, 3), (4096, 4)]
+)
+def test_automatic_workers_fit_into_the_limit(monkeypatch, limit_mib, workers):
+    monkeypatch.setattr(memory, "usable_cpus", lambda: 4)
+    assert load(workers="auto", memory_limit=limit_mib * MIB).workers == workers
+    monkeypatch.setattr(memory, "cgroup_memory_limit", lambda: limit_mib * MIB)
+    assert load(workers="auto").workers == workers
+
+
+def test_the_alarm_begins_if_releasing_does_not_help_and_ends_well_below(monkeypatch):
+    monkeypatch.setattr("node.server.memory_watch.BLOCKING_LIMIT_BYTES_MIN", 100)
+
     async def scenario(_random):
         counters = NodeCounters()
-        sizes = {}
+        sizes, blocks = {}, []
         watch = watch_memory(
             counters,
             100,
             measure=lambda: sum(sizes.values()),
             release=lambda: sizes.update(cached=0),
+            block_publishers=blocks.append,
         )
         watching = asyncio.create_task(watch)
         for live, cached, alarm in [(60, 30, 0), (75, 0, 0), (85, 0, 1), (75, 0, 1), (65, 20, 0)]:
             sizes.update(live=live, cached=cached)
             await asyncio.sleep(10)
             assert (counters.memory_used_bytes_now, counters.memory_alarm_now) == (live, alarm)
+        for live, expected in [(94, []), (95, [True]), (91, [True]), (89, [True, False])]:
+            sizes.update(live=live)
+            await asyncio.sleep(10)
+            assert blocks == expected
         watching.cancel()
         await asyncio.wait([watching])
 
