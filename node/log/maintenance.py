@@ -23,7 +23,7 @@ from math import ceil, inf
 from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
-from node.log.queue_opening import accounts_version, due_opening
+from node.log.queue_opening import accounts_version, due_opening, due_shared_expiries
 from node.partition.commands import Command, MirroredStamp, Promote
 from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
@@ -172,6 +172,9 @@ class LeaderMaintenance:
             self._propose(local, store.due_machine_version(self.catalog.counters.machine_version))
         else:
             self.upgrade_instance(local.group_id)
+            for queue in store.machine.queues:
+                if queue.waiting:
+                    self._propose(local, due_shared_expiries(self.catalog, local, queue))
         self._propose(local, store.due_configure(settings.machine))
         if self.replicas.is_catalog_current and (opening := due_opening(self.catalog, local)):
             local.moves_back()
@@ -255,7 +258,8 @@ class LeaderMaintenance:
         is_dedicated = local.group is local.raft
         changes = catalog.edits if is_dedicated else catalog.alterations
         is_current = self.replicas.is_catalog_current
-        return store.leader_term, store.machine.applied_index, changes, is_current
+        version = catalog.counters.machine_version
+        return store.leader_term, store.machine.applied_index, changes, is_current, version
 
     def _drop(self, local: LocalReplica) -> None:
         """Drops the state of deleted subscriptions, unless nothing has been deleted or added

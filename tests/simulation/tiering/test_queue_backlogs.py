@@ -77,6 +77,20 @@ async def test_delays_and_ttls(cluster, client, *, is_early):
 
 
 @pytest.mark.longer
+@with_history
+async def test_records_that_expire_during_an_outage_are_dropped_after_it(cluster, client):
+    def options(n):
+        return RecordOptions(ttl_ms=60_000 + 250 * n if n % 2 else 600_000)
+
+    await backlog(cluster, client, is_early=True, options=options)
+    cluster.remote.is_down = True
+    await asyncio.sleep(80)
+    cluster.remote.is_down = False
+    await asyncio.sleep(20)
+    assert numbers(await drain(client)) == ALL[::2]
+
+
+@pytest.mark.longer
 @BEGINNINGS
 @pytest.mark.parametrize(
     "settings",

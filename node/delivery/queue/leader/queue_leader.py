@@ -71,6 +71,7 @@ class DispatcherContext(NamedTuple):
     read_only: Callable[[int], RequestRefused | None]  # by topic number
     interruptions: Interruptions
     timeouts: ConsumerTimeouts
+    on_waiting_rows: Callable[[LocalReplica, Queue], None]  # after a turn that leaves some
 
 
 class _TurnScope(Enum):

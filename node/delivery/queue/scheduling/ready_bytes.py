@@ -127,10 +127,11 @@ class ReadyBytes:
                 due = backlog.due_bits(row_id, waiting)
                 row = waiting if due == waiting.bits else replace(waiting, bits=due)
             measured, sizes = self._rows.get(row_id) or (None, ())
-            if row is None or not row.bits:
-                self._rows.pop(row_id, None)
+            if measured and not (row and row.bits and row.base_offset == measured.base_offset):
+                del self._rows[row_id]
                 self.in_rows -= sum(sizes)
-            elif measured is None or measured.bits != row.bits:
+                measured = None
+            if row and row.bits != (measured.bits if measured else 0):
                 self._reader.budget.spend(ROW_US)
                 if not (has_time() and self._measure(row_id, row, has_time)):
                     return False

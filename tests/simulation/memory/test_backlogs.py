@@ -1,0 +1,26 @@
+"""A backlog with a TTL takes a few rows, also in a shared queue that is parked in between."""
+
+import asyncio
+
+import pytest
+
+from tests.simulation.amqp.harness import with_amqp
+
+
+@pytest.mark.longer
+@with_amqp(nodes=1)
+async def test_slow_arrivals_share_rows_and_become_dead_letters_in_order(cluster):
+    channel = await cluster.channel()
+    await channel.declare("expired")
+    target = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "expired"}
+    await channel.declare("q", {"x-message-ttl": 99_500, **target})
+    bodies = [b"%d" % number for number in range(40)]
+    for body in bodies:
+        channel.publish("q", body)
+        await asyncio.sleep(1)
+    instances = cluster.nodes[1].broker.replicas.instances.values()
+    assert sum(queue.row_count for one in instances for queue in one.store.machine.queues) in (1, 2)
+    await asyncio.sleep(79)
+    assert (await channel.count("expired"), await channel.count("q")) == (20, 20)
+    await asyncio.sleep(20)
+    assert [(await channel.get("expired", no_ack=True)).body for _ in bodies] == bodies
