@@ -21,6 +21,8 @@ from jepsen.workloads.workload import Workload, WorkloadOptions, together
 
 FREE_BYTES_MIN = 128 << 20
 BACKLOG_BYTES = 192 << 20
+# The first node's disk is smaller by so much that it stops replicating before the others are full.
+SHORTFALL_BYTES = 88 << 20
 BODY_BYTES = (1 << 10, 256 << 10)  # RocksDB stores these in tables and in blob files.
 BATCH_MESSAGES = 6
 PREFETCH = 20
@@ -28,7 +30,7 @@ RETURNED_SHARE_MIN = 0.8  # of the backlog's space, once all queues are empty
 RETRY_S = 0.3
 PATIENCE_S = 150.0
 
-_BACKLOGS = (CONSUMED, PURGED, KEPT)
+_BACKLOGS = {CONSUMED: 2, PURGED: 2, KEPT: 1}  # with their shares of the messages
 _DEAD_LETTERING = {
     "x-queue-type": "quorum",
     "x-overflow": "reject-publish",
@@ -65,8 +67,10 @@ class OutageWorkload(Workload):
         for node in self.cluster.nodes.values():
             if node.disk is None:
                 raise CannotRun("the workload outage needs a disk fault, such as power-loss")
-            node.disk.limit_room(FREE_BYTES_MIN + BACKLOG_BYTES)
+            shortfall_bytes = SHORTFALL_BYTES if node.node_id == 1 else 0
+            node.disk.limit_room(FREE_BYTES_MIN + BACKLOG_BYTES - shortfall_bytes)
             node.expected_exits = frozenset({0})  # No write may fail for lack of space.
+        self._free_bytes_before = self._free_bytes()
         access = self.cluster.access
         login = ("guest", "guest") if access.token is None else (USER, access.token)
         hosts = map(address_of, self.cluster.nodes)
@@ -137,8 +141,9 @@ class OutageWorkload(Workload):
 
     async def _fill(self, link: amqp.AmqpLink) -> bool:
         """The goal is a blocked publisher."""
+        (queue,) = self.random.choices(list(_BACKLOGS), list(_BACKLOGS.values()))
         try:
-            await self._publish(self.random.choice(_BACKLOGS), BODY_BYTES, link)
+            await self._publish(queue, BODY_BYTES, link)
         except amqp.AmqpIndeterminate:
             async with await self.cluster.connect_as_root() as client:
                 nodes = (await client.admin.get_cluster()).nodes
@@ -207,7 +212,9 @@ class OutageWorkload(Workload):
 
     async def _has_space_returned(self, _link: amqp.AmqpLink) -> bool:
         await asyncio.sleep(RETRY_S)
-        return min(self._free_bytes()) >= FREE_BYTES_MIN + RETURNED_SHARE_MIN * BACKLOG_BYTES
+        disks = zip(self._free_bytes_before, self._free_bytes(), strict=True)
+        used_bytes = max(before - now for before, now in disks)
+        return used_bytes <= (1 - RETURNED_SHARE_MIN) * BACKLOG_BYTES
 
     def _free_bytes(self) -> list[int]:
         return [shutil.disk_usage(node.data_dir).free for node in self.cluster.nodes.values()]
