@@ -13,6 +13,7 @@ from cluster.raft.errors import RaftRefused
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.05
+_RESERVE_FACTOR = 2  # Nodes with similar reserves must not pass a leadership back and forth.
 _DEFERRED_TIMEOUT_S = 0.5  # A group without a majority must not hold up the others.
 
 
@@ -48,8 +49,25 @@ def _transfer_targets(host: Host, catalog: Catalog, group: Group) -> list[int]:
         voter
         for voter in group.configuration.voters
         for node_id in (host.peers.node_of(voter),)
-        if catalog.machine_of(node_id) != here and host.peers.may_lead(node_id)
+        if catalog.machine_of(node_id) != here and _may_take_over(host, group, voter)
     ]
+
+
+def _may_take_over(host: Host, group: Group, voter: int) -> bool:
+    peers = host.peers
+    node_id = peers.node_of(voter)
+    reserve_bytes = peers.full.get(host.node_id)
+    if reserve_bytes is None:
+        return peers.may_lead(node_id)
+    # A full node tries again and again, and the group stands still while a target catches up.
+    if group.match_index(voter) < group.commit_index:
+        return False
+    if peers.may_lead(node_id):
+        return True
+    # If all disks are full, the leader's reserve limits small partitions and dead letters.
+    if host.space.admits_dead_letters(reserve_bytes):
+        return False
+    return peers.is_alive(node_id) and peers.full.get(node_id, 0) > _RESERVE_FACTOR * reserve_bytes
 
 
 def _transfer(group: Group, targets: list[int]) -> bool:

@@ -1,7 +1,7 @@
 """Monitors the free space and the flush latency of the node's disk.
 
 A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
-transfers its leaderships once, and accepts only dead letters and the appends of small partitions.
+transfers its leaderships, and accepts only dead letters and the appends of small partitions.
 It still serves reads and follows, so that no group loses its quorum, and it accepts all appends
 again when space returns.
 
@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 0.1  # Within a second, a fast disk could fill the remaining space.
 _SLOW_COOLDOWN_S = 60.0  # Leadership is avoided for this long after the last slow flush.
+_HANDOVER_INTERVAL_S = 5.0  # A full node can win an election, and its peers can regain space.
 _HYSTERESIS = 1.1  # A full disk recovers at this multiple of the minimum free space.
 _STALL_S = 5.0  # A flush that runs longer is logged as an error.
 # The mean must stay slow for this many flushes, because one long stall does not predict the next.
@@ -86,7 +87,7 @@ class DiskWatch:
         self._flushes_before_slow = 0  # the flush count before the current run of slow ones
         self._slow_until = 0.0
         self._is_stalled = False
-        self._is_handover_due = False
+        self._handover_at = 0.0
         self._forecast = DiskForecast()
         self.full = False
         self.free_bytes = self._disk.disk_free_bytes()
@@ -121,7 +122,7 @@ class DiskWatch:
                 unreserved_bytes,
                 self.disk_free_bytes_min,
             )
-            self._is_handover_due = True
+            self._handover_at = 0.0
         elif self.full and unreserved_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
             self.set_disk_full(False, 0)
@@ -136,11 +137,12 @@ class DiskWatch:
         """Hands over the leaderships after a run of slow flushes, and then avoids leadership until
         the cooldown ends. Each further slow flush restarts the cooldown."""
         self._log_stall()
-        if self._is_handover_due:  # `check_space` must go on reporting the reserve meanwhile.
-            self._is_handover_due = False
-            await self.hand_over()
+        loop = asyncio.get_running_loop()
+        if self.full and loop.time() >= self._handover_at:
+            await self.hand_over()  # `check_space` goes on reporting the reserve meanwhile.
+            self._handover_at = loop.time() + _HANDOVER_INTERVAL_S
         flushes, mean_ms = self._disk.flush_mean_ms()
-        now = asyncio.get_running_loop().time()
+        now = loop.time()
         has_slow_flush = mean_ms >= self.flush_slow_ms and flushes > self._flushes_before_slow
         if self._is_slow() and has_slow_flush:
             self._slow_until = now + _SLOW_COOLDOWN_S

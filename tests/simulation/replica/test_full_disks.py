@@ -209,3 +209,23 @@ def test_r19_full_disks_take_what_consumers_do_as_long_as_nothing_commits_withou
         await cluster.close()
 
     run_simulation(scenario, seed=1)
+
+
+@pytest.mark.parametrize(("reserve_bytes", "successor"), [(0, 3), (ROOM_MIN * 2 // 5, 1)])
+def test_among_full_nodes_only_one_that_is_short_of_reserve_hands_over(reserve_bytes, successor):
+    async def scenario(random):
+        cluster = await started(random, 3, 1, 2, 3)
+        (group_id,) = cluster.group_ids
+        first = cluster.nodes[1].broker
+        await write(cluster, 1)
+        await cluster.until(lambda: first.router.led_here(group_id), "the preferred leader")
+        for broker, reserve in zip(cluster.brokers(), (reserve_bytes, 0, ROOM_MIN), strict=True):
+            broker.cluster.set_disk_full(True, reserve)
+            broker.cluster.set_avoids_leadership(True)
+        await cluster.until(lambda: len(first.cluster.host.peers.full) == 3, "all reserves")
+        await first.hand_over_leaderships(within_s=5.0)
+        await cluster.until(lambda: cluster.leader(group_id), "a leader")
+        assert cluster.nodes[successor].broker.router.led_here(group_id)
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)

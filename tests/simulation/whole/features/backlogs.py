@@ -50,7 +50,7 @@ class _Outage:
         self._way = random.choice(list(remedies.REMEDIES[self._remedy]))
         self._has_dead_letters = self._remedy in _DEAD_LETTERING and random.random() < 0.7
         self._has_ttls = random.random() < 0.5
-        self._backlog_bytes = random.choice([12, 20, 32, 52]) * _MIB
+        self._backlog_bytes = random.choice([12, 20, 32, 52, 52]) * _MIB
         self._padding = b64encode(random.randbytes(_PADDING_BYTES))
         self._sent = 0
         self._confirmed = set()
@@ -165,7 +165,14 @@ class _Outage:
         await self._cluster.until(self._cluster.are_workers_settled, "the restarted workers")
         for queue in (_DEAD, _SMALL, _BACKLOG):
             await remedies.account_of(self._world.client, queue)
+        await self._cluster.until(self._have_leaders_a_reserve, "leaders with a reserve")
         self._set_memory_alarms(self._random.randrange(2))
+
+    def _have_leaders_a_reserve(self):
+        hosts = [broker.cluster.host for broker in self._cluster.brokers()]
+        groups = [(host, group) for host in hosts for group in host.groups.values()]
+        led = {one.group_id for host, one in groups if one.is_leader and host.space.reserve_bytes()}
+        return all(group.group_id in led for _, group in groups)
 
     def _set_memory_alarms(self, value):
         for broker in self._cluster.brokers():

@@ -102,6 +102,8 @@ def test_a_full_disk_takes_no_appends_and_leads_nothing_until_there_is_room_agai
         await harness.looks(3, lambda: None)
         assert (watch.full, harness.avoids_leadership, harness.hand_overs) == (True, True, 1)
         assert harness.disk_full, "the others are to know"
+        await harness.looks(5, lambda: None)
+        assert harness.hand_overs == 2, "it may have won an election meanwhile"
 
         disk.free = FREE_MIN + 1  # not enough to count as room again
         await check(watch)
