@@ -1,9 +1,10 @@
-"""A backlog with a TTL takes a few rows, also in a shared queue that is parked in between."""
+"""A backlog with a TTL takes few rows, and no backlog grows at the memory limit."""
 
 import asyncio
 
 import pytest
 
+from tests.conformance.delivery_backends import with_client
 from tests.simulation.amqp.harness import with_amqp
 
 
@@ -24,3 +25,25 @@ async def test_slow_arrivals_share_rows_and_become_dead_letters_in_order(cluster
     assert (await channel.count("expired"), await channel.count("q")) == (20, 20)
     await asyncio.sleep(20)
     assert [(await channel.get("expired", no_ack=True)).body for _ in bodies] == bodies
+
+
+@pytest.mark.longer
+@with_client(nodes=1)
+async def test_native_producers_wait_at_the_memory_limit(cluster, client):
+    await client.admin.create_topic("t", partitions=1)
+    services = cluster.nodes[1].services
+    services.block_publishers(True)
+
+    async def stream():
+        async with client.producer("t") as producer:
+            await producer.send(b"streamed")
+
+    async def stored():
+        return sorted([record.value async for record in client.reader("t", follow=False)])
+
+    sending = asyncio.gather(stream(), client.send("t", b"unary"))
+    await asyncio.sleep(3)
+    assert await stored() == []
+    services.block_publishers(False)
+    await sending
+    assert await stored() == [b"streamed", b"unary"]
