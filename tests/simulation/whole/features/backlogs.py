@@ -35,7 +35,8 @@ _DEAD_LETTERING = ("reject", "expire", "limit")
 
 
 def prepare_required(world, random):
-    if not world.changes_site:
+    # A tiered backlog leaves the disks, and a standby may replace the cluster.
+    if world.cluster.remote is None and world.mirroring is None:
         small_disks.install(world.cluster)
         world.at_end.append(_Outage(world, random).play)
 
