@@ -6797,6 +6797,7 @@ type NodeInfo struct {
 	MemoryLimitBytes          uint64                 `protobuf:"varint,54,opt,name=memory_limit_bytes,json=memoryLimitBytes,proto3" json:"memory_limit_bytes,omitempty"`
 	MemoryUsedBytes           uint64                 `protobuf:"varint,55,opt,name=memory_used_bytes,json=memoryUsedBytes,proto3" json:"memory_used_bytes,omitempty"`
 	MemoryAlarm               bool                   `protobuf:"varint,56,opt,name=memory_alarm,json=memoryAlarm,proto3" json:"memory_alarm,omitempty"`
+	DiskFullInMs              *int64                 `protobuf:"varint,57,opt,name=disk_full_in_ms,json=diskFullInMs,proto3,oneof" json:"disk_full_in_ms,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -7074,6 +7075,13 @@ func (x *NodeInfo) GetMemoryAlarm() bool {
 		return x.MemoryAlarm
 	}
 	return false
+}
+
+func (x *NodeInfo) GetDiskFullInMs() int64 {
+	if x != nil && x.DiskFullInMs != nil {
+		return *x.DiskFullInMs
+	}
+	return 0
 }
 
 type EncryptionInfo struct {
@@ -12476,7 +12484,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xb1\r\n" +
+	"\x11GetClusterRequest\"\xf1\r\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -12515,14 +12523,16 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x18remote_ownership_problem\x185 \x01(\tR\x16remoteOwnershipProblem\x12,\n" +
 	"\x12memory_limit_bytes\x186 \x01(\x04R\x10memoryLimitBytes\x12*\n" +
 	"\x11memory_used_bytes\x187 \x01(\x04R\x0fmemoryUsedBytes\x12!\n" +
-	"\fmemory_alarm\x188 \x01(\bR\vmemoryAlarm\x1aD\n" +
+	"\fmemory_alarm\x188 \x01(\bR\vmemoryAlarm\x12*\n" +
+	"\x0fdisk_full_in_ms\x189 \x01(\x03H\x03R\fdiskFullInMs\x88\x01\x01\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
 	"\x1c_under_replicated_partitionsB\x15\n" +
 	"\x13_foreign_cluster_idB\f\n" +
 	"\n" +
-	"_transfers\"\xbd\x01\n" +
+	"_transfersB\x12\n" +
+	"\x10_disk_full_in_ms\"\xbd\x01\n" +
 	"\x0eEncryptionInfo\x12\x1f\n" +
 	"\vis_complete\x18\x01 \x01(\bR\n" +
 	"isComplete\x12\x17\n" +
