@@ -421,7 +421,7 @@ async def test_a_damaged_file_ends_all_writing_when_it_is_compacted(
     engine = folder.open()
     write(engine, b"00", b"again")
     with contextlib.suppress(StorageError):
-        await engine.compact_range(b"0", b"9")
+        await compact_with_blobs(engine, b"0", b"9")
     for _ in range(2):  # whoever asks first, and everybody after that
         with pytest.raises(LostDurableData, match="Corruption"):
             write(engine, b"00", b"once more")
@@ -449,13 +449,19 @@ async def test_the_disk_follows_live_data(folder: Folder, size: int) -> None:
         batch.delete_range(b"k%08d" % (number + 1), b"k%08d" % (number + 100))
     engine.write(batch)
     await engine.sync()
-    await engine.compact_range(b"k", b"l")
+    await compact_with_blobs(engine, b"k", b"l")
     used = disk_usage(folder)
     assert used <= 2 * (total // 100) + 128 * MIB
     assert used < before / 3
     for number in live:
         assert engine.get(b"k%08d" % number) == Random(number).randbytes(size)
     engine.close()
+
+
+async def compact_with_blobs(engine, begin, end):
+    await engine.compact_range(begin, end)
+    if files := await engine.blob_files():
+        await engine.rewrite_blobs(files[-1].number)
 
 
 def disk_usage(folder: Folder) -> int:
