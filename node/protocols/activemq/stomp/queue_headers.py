@@ -16,9 +16,11 @@ _NUMBERS = (
     *("x-max-priority", "x-stream-max-segment-size-bytes", "x-stream-filter-size-bytes"),
 )
 _DISCARDING = (*_LIMITS, "x-max-age", "auto-delete")
-QUEUE_HEADERS = frozenset(
+_APPLIED = frozenset(
     (*_NUMBERS, *_DISCARDING, "x-dead-letter-exchange", "x-dead-letter-routing-key", "x-queue-type")
 )
+# Only AMQP clients can give the others, but whoever sends them counts on keeping messages.
+QUEUE_HEADERS = _APPLIED | {"x-overflow", "x-dead-letter-strategy"}
 
 
 class QueueSettings(NamedTuple):
@@ -41,7 +43,7 @@ def queue_settings(headers: Mapping[str, str]) -> QueueSettings:
 
 @lru_cache(maxsize=64)  # Clients repeat the headers with every message.
 def _settings_of(given: tuple[tuple[str, str], ...]) -> QueueSettings:
-    applied = dict(given)
+    applied = {name: text for name, text in given if name in _APPLIED}
     config = None
     while applied and config is None:
         try:
