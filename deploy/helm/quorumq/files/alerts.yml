@@ -85,7 +85,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses records: its disk has too little room."
           description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
-          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
       - alert: QuorumqMemoryAlarm
         expr: quorumq_memory_alarm == 1
         for: 1m
@@ -122,7 +121,6 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full within a day, as it fills now."
-          description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
           description: '{{ range printf "sort_desc(topk(3, sum by (topic) (quorumq_topic_backlog_bytes{job=%q}) > 0))" $labels.job | query }}{{ .Labels.topic }} holds {{ .Value | humanize1024 }}B. {{ end }}See docs/operate/operations.md#a-full-disk.'
       - alert: QuorumqDiskHangs
         # A disk that also blocks writes stops the whole node, which raises QuorumqNodeDown instead.
