@@ -132,9 +132,12 @@ def reset_peak_rss(pid: int) -> None:
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def written_bytes(pid: int) -> int:
-    """Returns the bytes that a running process has written to files on disk, in whole pages."""
-    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+def device_written_bytes() -> int:
+    """Returns the bytes that the whole machine has written to block devices.
+
+    A process's `write_bytes` would count a whole folio of up to 2 MiB for each small overwrite.
+    """
+    return int(Path("/proc/vmstat").read_text().partition("\npgpgout ")[2].split()[0]) * 1024
 
 
 def loopback_bytes() -> int:

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TypedDict
 
 from bench.cluster import ClusterFailed
-from bench.usage import loopback_bytes, peak_rss_mb, written_bytes
+from bench.usage import device_written_bytes, loopback_bytes, peak_rss_mb
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class ResourceReading:
 
     @classmethod
     def take(cls, pids: Collection[int]) -> ResourceReading:
-        written = mean(map(written_bytes, pids))
+        written = device_written_bytes() / len(pids)
         return cls(monotonic(), written, loopback_bytes(), max(map(peak_rss_mb, pids)))
 
 

@@ -24,7 +24,6 @@ _MISSING = AttributeError, OSError  # Python lacks the function, or the system r
 _UNSUPPORTED = errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM
 _EXIT_POLL_S = 0.02
 _CHUNK_BYTES = 1 << 20
-_READ_AHEAD_BYTES = 128 << 10  # By default, Linux may read no more than this for one request.
 _PR_SET_PDEATHSIG = 1
 _MADV_COLLAPSE = 25  # Linux 6.1
 _SYNC_FILE_RANGE_WRITE = 2  # It neither waits for the disk nor consumes an error.
@@ -136,23 +135,6 @@ def has_default_scheduling() -> bool:
 def start_writeback(file: int, offset: int, size: int) -> None:
     span = ctypes.c_int64(offset), ctypes.c_int64(size)
     _call_libc("sync_file_range", file, *span, _SYNC_FILE_RANGE_WRITE)
-
-
-def reload_as_small_pages(file: int, size: int) -> None:
-    """Replaces the clean folios that cache a file with single pages."""
-    with suppress(*_MISSING):
-        os.posix_fadvise(file, 0, size, os.POSIX_FADV_DONTNEED)
-        for offset in range(0, size, _READ_AHEAD_BYTES):
-            os.posix_fadvise(file, offset, _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
-
-
-def thread_written_bytes() -> int:
-    """Returns how much of the page cache this thread has dirtied, or 0 if that is unknown."""
-    try:
-        words = Path("/proc/thread-self/io").read_bytes().split()
-        return int(words[words.index(b"write_bytes:") + 1])
-    except (OSError, ValueError):
-        return 0
 
 
 def collapse_to_huge_pages(address: int, size: int) -> None:

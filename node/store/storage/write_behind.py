@@ -2,10 +2,7 @@
 
 rocksdict is built without `sync_file_range`, so RocksDB ignores `bytes_per_sync`. A whole memtable
 would then reach the disk at once, when its file is synced, and every flush of the write-ahead log
-would wait behind it.
-
-The same thread then prepares the memtable's write-ahead log for reuse (`_split_folios`). Nothing
-here affects durability.
+would wait behind it. Nothing here affects durability.
 """
 
 from __future__ import annotations
@@ -17,14 +14,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.system_calls import reload_as_small_pages, start_writeback, thread_written_bytes
+from node.base.system_calls import start_writeback
 
 _POLL_INTERVAL_S = 0.003  # RocksDB writes about 1 MiB in this time.
 _IDLE_POLLS_MAX = 20
 _SEARCHES_MAX = 3
 _NUMBERS_AHEAD = 16  # Tables and logs take their numbers from the same counter.
-# A log's folios are split if Linux counted more than this multiple of its size as written.
-_AMPLIFICATION_MAX = 1.2
 
 
 class WriteBehind:
@@ -36,7 +31,6 @@ class WriteBehind:
         self._path = path
         self._write_back = write_back
         self._number = 0  # of the file that was followed last
-        self._written_bytes = thread_written_bytes()  # at the previous flush
         self._thread: threading.Thread | None = None
 
     @property
@@ -47,18 +41,11 @@ class WriteBehind:
         """Starts the thread. `log_number` names the write-ahead log whose memtable is being
         flushed."""
         self._number = max(self._number, log_number)
-        before = self._written_bytes
-        self._written_bytes = thread_written_bytes()
-        self._thread = threading.Thread(
-            target=self._run,
-            args=(log_number, self._written_bytes - before),
-            name="storage-write-behind",
-            daemon=True,
-        )
+        self._thread = threading.Thread(target=self._run, name="storage-write-behind", daemon=True)
         with suppress(RuntimeError):  # The process may have no more threads.
             self._thread.start()
 
-    def _run(self, log_number: int, written_bytes: int) -> None:
+    def _run(self) -> None:
         for _ in range(_SEARCHES_MAX):  # The flush may not have created its file yet.
             time.sleep(_POLL_INTERVAL_S)
             with suppress(OSError):
@@ -67,25 +54,6 @@ class WriteBehind:
                         self._follow(file)
                     finally:
                         os.close(file)
-        # The number is too low for the first flush, or if the log has been reused already.
-        for number in range(log_number, log_number + _NUMBERS_AHEAD):
-            with suppress(OSError):
-                self._split_folios(self._path / f"{number:06}.log", written_bytes)
-                return
-
-    def _split_folios(self, log: Path, written_bytes: int) -> None:
-        """Reloads a log into the page cache as single pages, if its writes were amplified.
-
-        Large appends leave *folios*, cache units of up to 2 MiB. In a recycled log, each small
-        write would dirty a whole folio, which Linux counts as written by the process. Evicted pages
-        also return as large folios, so that count decides when to split them.
-
-        Merely evicting the log would make the event loop wait for each partly overwritten page.
-        """
-        with log.open("rb", buffering=0) as file:
-            size = os.fstat(file.fileno()).st_size
-            if written_bytes > _AMPLIFICATION_MAX * size:
-                reload_as_small_pages(file.fileno(), size)
 
     def _open_next(self) -> int | None:
         """Opens the next blob file, if any. It tries the next file numbers, because the directory

@@ -4,7 +4,6 @@ import os
 import queue
 import time
 
-from node.base.system_calls import reload_as_small_pages
 from node.store.storage import write_behind
 from node.store.storage.engine import EngineSettings, RocksEngine
 from node.store.storage.write_behind import WriteBehind
@@ -55,25 +54,3 @@ def test_the_engine_finds_the_blob_file_of_a_flush(tmp_path):
         assert followed.get() in {blob.stat().st_ino for blob in path.glob("*.blob")}
     finally:
         engine.close()
-
-
-def test_a_log_is_split_whenever_filling_it_counted_too_much(tmp_path, monkeypatch):
-    totals = iter([0, 9_000, 27_000, 36_500, 50_000])
-    monkeypatch.setattr(write_behind, "thread_written_bytes", totals.__next__)
-    split = []
-
-    def reload(file, size):
-        reload_as_small_pages(file, size)
-        split.append(log.name)
-
-    monkeypatch.setattr(write_behind, "reload_as_small_pages", reload)
-    follower = WriteBehind(tmp_path)
-    log = tmp_path / "new"
-    for number in range(4):
-        content = os.urandom(9_000)
-        log.write_bytes(content)
-        log = log.rename(tmp_path / f"{number + 4:06}.log")
-        follower.start(number)
-        wait_until(lambda: not follower.is_running)
-        assert log.read_bytes() == content
-    assert split == ["000005.log", "000007.log"]
