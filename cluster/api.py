@@ -32,7 +32,7 @@ from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
 from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
-from cluster.group import OF_ONE_GROUP, Group, ProposalLost, ProposalOutcomeUnknown
+from cluster.group import OF_ONE_GROUP, Group
 from cluster.hand_over import hand_over_leaderships
 from cluster.host import Host
 from cluster.host_options import HostOptions
@@ -57,6 +57,7 @@ from cluster.interfaces import (
     shown,
 )
 from cluster.member_directory import MemberDirectory
+from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.configuration import Configuration
 from cluster.raft.errors import NotLeader, RaftRefused, Throttled, Transferring
 from cluster.raft.state import RaftOptions, RandomSource

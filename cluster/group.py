@@ -6,16 +6,6 @@ The host (cluster/host.py) calls these methods synchronously within a turn. Only
     collect(batch) -> messages     moves the core's output into the turn's batch
     synced()                       releases the replies that waited for the fsync
     apply(batch)                   applies committed entries and resolves futures
-
-A proposal ends in one of three ways:
-
-- It returns the state machine's reply.
-- It raises ProposalLost if the log continued in a later term without it. It is certainly not
-  stored.
-- It raises ProposalOutcomeUnknown if this replica stopped, or skipped its index by installing a
-  checkpoint.
-
-Losing leadership does not end a proposal, because its entry may still commit.
 """
 
 from __future__ import annotations
@@ -39,13 +29,13 @@ from cluster.interfaces import (
     SnapshotStore,
     WriteBatch,
 )
+from cluster.proposals import Merge, Proposals
 from cluster.raft.configuration import Configuration
 from cluster.raft.core import RaftCore, Ready
 from cluster.raft.errors import NotLeader
 from cluster.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    Entry,
     EntryKind,
     HardState,
     Heartbeat,
@@ -78,14 +68,6 @@ OF_ONE_GROUP = (
     CorruptEntry,
     CorruptRow,
 )
-
-
-class ProposalLost(Exception):
-    """Another entry was committed in this proposal's place, so it is certainly not stored."""
-
-
-class ProposalOutcomeUnknown(Exception):
-    """This replica cannot determine whether the proposal is or will be stored."""
 
 
 class Group:
@@ -139,9 +121,7 @@ class Group:
         self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
         self.refused_index = 0  # the last entry rejected because of this node's disk
         self.failure: BaseException | None = None
-        # (term, index, waiter) in proposal order, which is ascending by term and then by index. An
-        # index occurs twice if its first entry was overwritten.
-        self._pending: deque[tuple[int, int, asyncio.Future[object]]] = deque()
+        self._proposals = Proposals(self.core)
         self._readers: dict[asyncio.Future[int], None] = {}  # all waiting reads, confirmed or not
         self._reads: list[tuple[int, asyncio.Future[int]]] = []  # (index to apply first, waiter)
         self._unsynced: list[Ready] = []
@@ -204,7 +184,8 @@ class Group:
         """Whether a client is waiting for a reply, a command's write or the first election."""
         log = self.core.log
         has_command = log.unstable and log.unstable[-1].kind is EntryKind.COMMAND
-        return bool(has_command or self._pending or self._readers or not log.commit_index)
+        has_callers = self._proposals.pending or self._proposals.unmerged or self._readers
+        return bool(has_command or has_callers or not log.commit_index)
 
     @property
     def configuration(self) -> Configuration:
@@ -255,12 +236,26 @@ class Group:
             raise NotLeader("this replica does not lead")
         if self.gate is not None:
             self.gate(data)
-        index = self.core.propose([data], expected_term=expected_term)
-        self.core.log.unstable[-1].command = command
-        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self._pending.append((self.core.term, index, future))
+        future = self._proposals.add(data, command, expected_term)
         self._deferred.is_due = True
         self._request_turn(self)
+        return future
+
+    def propose_mergeable(
+        self, command: object, merge: Merge, *, expected_term: int = 0, is_alone: bool = False
+    ) -> asyncio.Future[object]:
+        """Works like `propose`, but the commands of one turn share an entry, unless a command
+        `is_alone`. The caller must have checked `is_leader` and the gate."""
+        proposals = self._proposals
+        if is_alone:
+            proposals.append_merged()
+        is_first = not proposals.unmerged
+        future = proposals.add_mergeable(command, merge, expected_term)
+        if is_alone:
+            proposals.append_merged()
+        self._deferred.is_due = True
+        if is_first:
+            self._request_turn(self)
         return future
 
     def defer(self, propose: Callable[[], None], result: asyncio.Future[Any]) -> None:
@@ -320,6 +315,7 @@ class Group:
     def transfer_leadership(self, replica_id: int) -> None:
         """Starts a transfer without waiting for the result. Raises NotLeader or ChangeRefused."""
         self.propose_deferred()
+        self._proposals.append_merged()
         self.core.transfer_leadership(replica_id)
         self._request_turn(self)
 
@@ -393,7 +389,7 @@ class Group:
             self._postponable_bytes > 0
             and core.role is Role.FOLLOWER
             and core.log.commit_index < core.log.last_index
-            and not (self._pending or self._reads or self.machine.is_watched)
+            and not (self._proposals.pending or self._reads or self.machine.is_watched)
         )
 
     # --- one turn --------------------------------------------------------------------------------
@@ -406,6 +402,8 @@ class Group:
         """
         if self._notified_leader_term and self.core.role is not Role.LEADER:
             self._notify_leadership()
+        if self._proposals.unmerged:
+            self._proposals.append_merged()
         if not self.core.has_output:
             return [], False, None
         ready = self.core.ready()
@@ -466,36 +464,15 @@ class Group:
         has_more = self.core.has_committed
         if not has_more:
             self._postponable_bytes = _POSTPONED_BYTES_MAX
-        pending = self._pending
+        pending = self._proposals.pending
         for entry, reply in zip(entries, replies, strict=True):
             self.bytes_since_checkpoint += entry.size
             if pending:
-                self._resolve_proposals(entry, reply)
+                self._proposals.resolve(entry, reply)
         if self._reads:
             self._answer_reads()
         self._notify_leadership()
         return has_more
-
-    def _resolve_proposals(self, entry: Entry, reply: object) -> None:
-        """Resolves the proposals that an applied entry decides.
-
-        Terms never decrease along a log, so an unanswered proposal from an earlier term than the
-        entry's is lost. Within a term, entries are in proposal order. It is therefore enough to
-        examine the oldest proposal, whichever replicas have led since.
-        """
-        pending = self._pending
-        while pending and pending[0][0] < entry.term:
-            _, _, future = pending.popleft()
-            _fail(future, ProposalLost(f"the log went on in term {entry.term} without it"))
-        if pending and pending[0][1] == entry.index and pending[0][0] == entry.term:
-            _, _, future = pending.popleft()
-            if not future.done():
-                future.set_result(reply)
-
-    def _abandon_proposals(self, why: str) -> None:
-        while self._pending:
-            _, _, future = self._pending.popleft()
-            _fail(future, ProposalOutcomeUnknown(why))
 
     def _answer_reads(self) -> None:
         applied = self.core.log.applied_index
@@ -619,7 +596,7 @@ class Group:
         self.core.snapshot_installed(index=meta.index, configuration=meta.configuration)
         self.checkpoint_index = meta.index
         self.entries_since_checkpoint = self.bytes_since_checkpoint = 0
-        self._abandon_proposals("this replica caught up by a checkpoint")
+        self._proposals.abandon("this replica caught up by a checkpoint")
         self._request_turn(self)
         return True
 
@@ -628,7 +605,7 @@ class Group:
     def stop(self, reason: BaseException) -> None:
         """Stops the replica and fails its waiting callers. Stored data is kept."""
         self.failure = reason
-        self._abandon_proposals(f"the replica stopped: {reason}")
+        self._proposals.abandon(f"the replica stopped: {reason}")
         for reader in self._readers:
             if not reader.done():
                 reader.set_exception(NotLeader(f"the replica stopped: {reason}"))
@@ -640,8 +617,3 @@ class Group:
     def drop(self, batch: WriteBatch) -> None:
         self.log.drop(batch)
         self.snapshots.drop(batch)
-
-
-def _fail(future: asyncio.Future[object], error: Exception) -> None:
-    if not future.done():
-        future.set_exception(error)

@@ -20,9 +20,9 @@ from cluster.controller.losses import is_lost, lost_with, names_of
 from cluster.controller.machine import CatalogMachine
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member
 from cluster.controller.tables import Changes
-from cluster.group import ProposalLost, ProposalOutcomeUnknown
 from cluster.host import Host
 from cluster.interfaces import PeerError
+from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import RaftRefused
 from cluster.v1 import calls_pb2 as pb
 

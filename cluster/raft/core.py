@@ -182,15 +182,25 @@ class RaftCore(RaftState):
 
         Raises NotLeader, Transferring or Throttled, in which case nothing was appended.
         """
+        self.check_proposal(expected_term)
+        return self.append_checked(datas)
+
+    def check_proposal(self, expected_term: int) -> None:
+        """Raises NotLeader, Transferring or Throttled unless commands are accepted now."""
         lead = leader.require_leader(self, expected_term=expected_term)
         if lead.uncommitted_bytes >= self.options.uncommitted_bytes_max:
             raise Throttled(
                 f"{lead.uncommitted_bytes} bytes wait for a quorum, at most "
                 f"{self.options.uncommitted_bytes_max}"
             )
+
+    def append_checked(self, datas: list[bytes]) -> int:
+        """Appends commands that have passed `check_proposal` in this term, and returns the index
+        of the first."""
+        assert self.leadership is not None, "only a leader appends commands"
         if self.quiesced:
             self.wake()
-        return leader.append(self, lead, EntryKind.COMMAND, datas)
+        return leader.append(self, self.leadership, EntryKind.COMMAND, datas)
 
     def propose_learners(self, learners: Sequence[int]) -> int:
         """Replaces the set of learners. Raises NotLeader, Transferring or ChangeRefused."""

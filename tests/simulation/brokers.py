@@ -248,8 +248,8 @@ def _left_of_groups(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
             yield f"{'a' if local else 'no'} replica of group {group_id}"
         if local is None:
             continue
-        if local.group._pending:
-            yield f"{len(local.group._pending)} proposals of group {group_id}"
+        if waiting := local.group._proposals.pending or local.group._proposals.unmerged:
+            yield f"{len(waiting)} proposals of group {group_id}"
         if local.group._readers:
             yield f"{len(local.group._readers)} reads of group {group_id}"
 

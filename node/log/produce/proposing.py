@@ -23,7 +23,7 @@ from node.partition.append_runs import run_places
 from node.partition.commands import Append
 from node.store.metadata.partition_router import SMALL_PARTITION_SHARE
 from node.store.replica import codec
-from node.store.replica.instance_group import propose_commands
+from node.store.replica.instance_group import propose_parked
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import errors_pb2 as pb
 
@@ -126,5 +126,5 @@ def _propose_parked(
     topic = node.router.catalog.topic(topic_number)
     if topic is not None and (command := node.parked.prepare(host, topic, append)):
         with suppress(RaftRefused):
-            return propose_commands(host.raft, host.store, [command])
+            return propose_parked(host.raft, host.store, command)
     return Delay.PARKED

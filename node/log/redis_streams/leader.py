@@ -72,7 +72,7 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.fetching import OptionalFetcher
-from node.store.replica.instance_group import propose_commands
+from node.store.replica.instance_group import propose_parked
 from node.store.replica.leader_state import ProposedEntries
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_store import SharedStore
@@ -151,7 +151,7 @@ class RedisStreamLeader:
             return None
         if (command := self._node.parked.prepare(host, topic, append)) is None:
             return None
-        (reply,) = cast(list[object], await propose_commands(host.raft, shared, [command]))
+        reply = await propose_parked(host.raft, shared, command)
         return self._count(append, _require_changed(reply), begun_at)
 
     async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:

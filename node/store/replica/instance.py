@@ -48,7 +48,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.partial import PartialMachine
 from node.partition.state import FrozenPartition, UnknownFormat
 from node.store.replica.instance_index import InstanceIndex
-from node.store.replica.retained_entries import Reference
+from node.store.replica.retained_entries import REFERENCED_BYTES_MIN, Reference
 from node.store.replica.shared_entries import ADDRESS, FOR_INSTANCE
 from node.store.replica.store import PartitionStore
 from node.store.storage import keys
@@ -112,6 +112,8 @@ class InstanceStore(PartitionStore):
     """
 
     index: InstanceIndex
+    # A follower's id may already belong to the moved topic's new replica.
+    _needs_attention_as_follower = False
 
     def __init__(self, number: int, head: InstanceHead, pages: Pages, **arguments: Any) -> None:
         self.saved = _saved_segments(head)
@@ -126,9 +128,10 @@ class InstanceStore(PartitionStore):
         self._estimated_bytes = head.saved_bytes or _PAGES_OVERHEAD_BYTES
         self._measured_bytes = 0  # caches `_record_bytes`
         self._measured_index = 0  # the applied index for which that is valid
-        # The group's log index of each recent append, by its index in the instance. Deliveries use
-        # it to read the batch from the log's cache.
+        # The group's log index of each recent large append, by its index in the instance.
+        # Deliveries use it to read the batch from the log's cache.
         self._recent_appends: dict[int, int] = {}
+        self._last_small_append = 0, b""  # its index in the instance, and the command
         self.applied_bytes = 0  # the size of the commands applied since it was loaded
         # While the instance is led here, these include the commands in flight.
         self.proposed_index = 0
@@ -169,12 +172,8 @@ class InstanceStore(PartitionStore):
         reply. `data` is what to store for its batch: the command, or a reference to the log."""
         machine = self.machine
         own_entry = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
-        # `command_data` can read only an append that has the group's entry to itself.
-        if type(command) is Append and entry.data[0] == FOR_INSTANCE:
-            self._recent_appends[own_entry.index] = entry.index
-            if len(self._recent_appends) > _RECENT_APPENDS_MAX:
-                oldest = next(iter(self._recent_appends))
-                del self._recent_appends[oldest]
+        if self.leader_term and type(command) is Append:
+            self._remember_append(own_entry.index, entry, data)
         if machine.is_partial and type(command) not in _PARTIAL_COMMANDS:
             self.complete()
         first_offset_before = machine.first_offset
@@ -190,6 +189,18 @@ class InstanceStore(PartitionStore):
                 self.complete()  # The estimate cannot follow a trim.
         return reply
 
+    def _remember_append(
+        self, index: int, entry: Entry, data: bytes | memoryview | Reference
+    ) -> None:
+        """Lets `command_data` find the command without reading the engine."""
+        if type(data) is bytes and len(data) < REFERENCED_BYTES_MIN:
+            self._last_small_append = index, data
+        elif entry.data[0] == FOR_INSTANCE:
+            self._recent_appends[index] = entry.index
+            if len(self._recent_appends) > _RECENT_APPENDS_MAX:
+                oldest = next(iter(self._recent_appends))
+                del self._recent_appends[oldest]
+
     def parked_stamp(self) -> Stamp | None:
         """Returns the times that a command would get if the parked instance were loaded now, or
         None if they may need a correction."""
@@ -198,6 +209,9 @@ class InstanceStore(PartitionStore):
     def command_data(
         self, row: RecordRow, snapshot: EngineSnapshot | None = None
     ) -> bytes | memoryview | None:
+        last_index, data = self._last_small_append
+        if row.entry_index == last_index:
+            return data
         index = self._recent_appends.get(row.entry_index)
         if index and (entry := self._log.cached(index)) is not None:
             return memoryview(entry.data)[ADDRESS.size :]
@@ -261,10 +275,6 @@ class InstanceStore(PartitionStore):
         super().set_leader_term(term)
         if not term:
             self.scans.trims = None  # This reference cycle would keep an unloaded store in memory.
-
-    def _note_change(self) -> None:
-        if self.leader_term:  # A follower's id may already belong to the moved topic's new replica.
-            super()._note_change()
 
     def save_under(
         self, head: InstanceHead, frozen: FrozenPartition, pages: Pages

@@ -1,19 +1,23 @@
 """Lets the services use an instance of a shared group as if it had a Raft group of its own.
 
 An *instance* is the partition of a shared topic. Its commands are proposed to the shared group, its
-*host*, with the topic's number in front. The host supplies its leader and its term.
+*host*, with the topic's number in front. The host supplies its leader and its term. The small
+commands of all instances share one entry in each turn of the host.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
+from cluster import features
 from cluster.api import Group, NotLeader, Throttled
 from cluster.interfaces import Configuration
-from node.partition.commands import Append
+from node.partition.commands import Append, Command
+from node.store.replica import codec, retained_entries
 from node.store.replica.instance import InstanceStore
-from node.store.replica.shared_entries import InstanceCommand, for_instance, for_instances
+from node.store.replica.shared_entries import InstanceCommand, for_instances, merge_commands
 from node.store.replica.shared_store import NOTHING_PROPOSED, Proposed, SharedStore
 from node.store.replica.store import PartitionStore
 from node.v1.shared_pb2 import CopiesReceipt, InstanceImage
@@ -111,7 +115,7 @@ class InstanceGroup:
         return self.store.proposed_bytes - self.store.applied_bytes >= UNAPPLIED_BYTES_MAX
 
     def propose(
-        self, data: bytes, command: object = None, *, expected_term: int = 0
+        self, data: bytes, command: Command | None = None, *, expected_term: int = 0
     ) -> asyncio.Future[object]:
         """Works like `Group.propose`."""
         if not self.is_leader:
@@ -122,8 +126,14 @@ class InstanceGroup:
         unapplied = store.proposed_bytes - store.applied_bytes
         if unapplied >= UNAPPLIED_BYTES_MAX and len(data) > _SMALL_BYTES_MAX:
             raise Throttled(f"{unapplied} bytes wait for a quorum, at most {UNAPPLIED_BYTES_MAX}")
-        entry = for_instance(store.number, data)
-        future = self.host.propose(entry, command, expected_term=expected_term)
+        command = command or codec.decode(data)
+        header = data[: len(data) - len(command.batch)] if type(command) is Append else data
+        future = self.host.propose_mergeable(
+            InstanceCommand(store.number, command, header),
+            merge_commands,
+            expected_term=expected_term,
+            is_alone=_needs_own_entry(self.shared, len(data)),
+        )
         store.proposed_index += 1
         store.proposed_bytes += len(data)
         self.used_at = self._now()
@@ -136,6 +146,29 @@ class InstanceGroup:
         if self._end_reason is not None:
             raise NotLeader(str(self._end_reason))
         return self.applied_index
+
+
+def _needs_own_entry(shared: SharedStore, size: int) -> bool:
+    """A large batch keeps its entry in the log, and must not hold the space of other queues."""
+    is_large = size >= retained_entries.REFERENCED_BYTES_MIN
+    return is_large or shared.machine.machine_version < features.PARKED_APPENDS
+
+
+def propose_parked(
+    host: Group, shared: PartitionStore, command: InstanceCommand
+) -> asyncio.Future[object]:
+    """Works like `InstanceGroup.propose` for an instance that is not held. The caller must have
+    checked that its topic is shared and writable."""
+    assert isinstance(shared, SharedStore)
+    if not host.is_leader:
+        raise NotLeader("this replica does not lead")
+    if host.gate is not None:
+        host.gate(command.header)
+    is_alone = _needs_own_entry(shared, command.size)
+    with _counting_in_flight(shared, [command]):
+        return host.propose_mergeable(
+            command, merge_commands, expected_term=shared.leader_term, is_alone=is_alone
+        )
 
 
 def propose_commands(
@@ -153,6 +186,15 @@ def propose_commands(
     `Group.propose`.
     """
     assert isinstance(shared, SharedStore)
+    decoded = [addressed.command for addressed in commands]
+    data = for_instances(commands, receipt, images)
+    with _counting_in_flight(shared, commands):
+        return host.propose(data, decoded, expected_term=shared.leader_term)
+
+
+@contextmanager
+def _counting_in_flight(shared: SharedStore, commands: Sequence[InstanceCommand]) -> Iterator[None]:
+    """Counts the commands that the block proposes, unless it raises."""
     # A held instance counts its commands in flight itself. The shared store counts for the others.
     unheld: dict[int, Proposed] = {}
     for addressed in commands:
@@ -167,14 +209,10 @@ def propose_commands(
         if not last_index:  # No command is in flight, so the count continues from the applied ones.
             last_index = shared.command_count(number)
         unheld[number] = Proposed(last_index + 1, records, batch_bytes)
-    decoded = [addressed.command for addressed in commands]
-    data = for_instances(commands, receipt, images)
-    future = host.propose(data, decoded, expected_term=shared.leader_term)
-    # The counts change only now, because `propose` may raise.
+    yield
     shared.proposed.update(unheld)
     for addressed in commands:
         if addressed.number not in unheld:
             store, _ = shared.held[addressed.number]
             store.proposed_index += 1
             store.proposed_bytes += addressed.size
-    return future

@@ -55,9 +55,14 @@ class InstanceCommand(NamedTuple):
         return len(self.header) + (len(self.command.batch) if type(self.command) is Append else 0)
 
 
-def for_instance(number: int, command: bytes) -> bytes:
-    """Returns the data of the entry that carries an encoded command of an instance."""
-    return ADDRESS.pack(FOR_INSTANCE, number) + command
+def merge_commands(commands: list[InstanceCommand]) -> tuple[bytes, list[Command]]:
+    """Implements `cluster.proposals.Merge`."""
+    first = commands[0]
+    if len(commands) > 1 or first.stays_parked:
+        return for_instances(commands, None), [addressed.command for addressed in commands]
+    batch = first.command.batch if type(first.command) is Append else b""
+    address = ADDRESS.pack(FOR_INSTANCE, first.number)
+    return b"".join((address, first.header, batch)), [first.command]
 
 
 def for_instances(
@@ -70,15 +75,15 @@ def for_instances(
     batch_positions: dict[bytes, int] = {}
     for addressed in commands:
         batch = bytes(addressed.command.batch) if type(addressed.command) is Append else b""
-        message.commands.add(
-            number=addressed.number,
-            header=addressed.header,
-            batch_place=batch_positions.setdefault(batch, len(batch_positions)),
-            stays_parked=addressed.stays_parked,
-            due_at_ms=addressed.due_at_ms,
-            namespace=addressed.namespace,
-            has_subscriptions=addressed.has_subscriptions,
-        )
+        added = message.commands.add()
+        added.number = addressed.number
+        added.header = addressed.header
+        added.batch_place = batch_positions.setdefault(batch, len(batch_positions))
+        if addressed.stays_parked:
+            added.stays_parked = True
+            added.due_at_ms = addressed.due_at_ms
+            added.namespace = addressed.namespace
+            added.has_subscriptions = addressed.has_subscriptions
     parts = [FOR_INSTANCES.to_bytes(), message.SerializeToString()]
     # The batches are appended as raw protobuf fields, so that each is copied only once.
     for batch in batch_positions:

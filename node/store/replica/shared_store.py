@@ -20,7 +20,7 @@ retained_entries.py, the group has these:
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from heapq import nlargest
@@ -231,12 +231,12 @@ class SharedStore(PartitionStore):
                 data = data[ADDRESS.size :]
                 self.awake[store.number] = None
                 store.applied_bytes += len(data)
-                command = entry.command or codec.decode(data)
+                command = entry.command[0] if entry.command else codec.decode(data)
                 entry.command = None
                 reference = None
                 if entry.size >= retained_entries.REFERENCED_BYTES_MIN:
                     reference = self._reference(entry, command, place=0, copies=1)
-                replies.append(self._apply_to(store, entry, reference or data, command, batch))
+                replies.append([self._apply_to(store, entry, reference or data, command, batch)])
             elif tag == FOR_INSTANCES:
                 self.machine.skip(entry.index)
                 replies.append(self._apply_commands(entry, batch))
@@ -304,20 +304,22 @@ class SharedStore(PartitionStore):
             self._unsaved_commands += COMMANDS_PER_TURN
             return []
         batches = message.batches[:]
-        copies = Counter(map(_batch_place, message.commands))
+        commands = message.commands[:]
+        batch_places = list(map(_batch_place, commands))
+        now_ms = self.clock.node_clock.monotonic_ms()
         replies = []
-        for place, addressed in enumerate(message.commands):
+        for place, addressed in enumerate(commands):
             header = addressed.header
-            records = batches[addressed.batch_place]
+            records = batches[batch_places[place]]
             command = decoded[place] if decoded else codec.decode(header)
             reference = None
             if type(command) is Append:
                 command.batch = records
             if len(records) >= retained_entries.REFERENCED_BYTES_MIN:
-                count = copies[addressed.batch_place]
+                count = batch_places.count(batch_places[place])
                 reference = self._reference(entry, command, place=place, copies=count)
             data = header if reference else header + records
-            store = self.partial_instance(addressed.number)
+            store = self.partial_instance(addressed.number, now_ms)
             machine = store.machine
             before = machine.first_offset, machine.next_offset, machine.stored_bytes_ever
             replies.append(self._apply_to(store, entry, reference or data, command, batch))
@@ -527,8 +529,9 @@ class SharedStore(PartitionStore):
         store.complete()
         return store
 
-    def partial_instance(self, number: int) -> InstanceStore:
-        """Works like `instance`, but the machine may be a PartialMachine."""
+    def partial_instance(self, number: int, now_ms: int = 0) -> InstanceStore:
+        """Works like `instance`, but the machine may be a PartialMachine. A caller that knows the
+        monotonic time passes it."""
         if (store := self._loaded.get(number)) is not None:
             self._loaded.move_to_end(number)
         else:
@@ -540,7 +543,7 @@ class SharedStore(PartitionStore):
                     self.unload_unused()
             store = self._read(number)
             self._loaded[number] = store
-        store.used_at_ms = self.clock.node_clock.monotonic_ms()
+        store.used_at_ms = now_ms or self.clock.node_clock.monotonic_ms()
         return store
 
     def is_parked(self, number: int) -> bool:

@@ -112,6 +112,7 @@ class PartitionStore(PartitionRecords):
     """
 
     differences: Differences | None = None
+    _needs_attention_as_follower = True
 
     # The dictionary of each store would take 1.3 KB more if a subclass exceeded 30 attributes.
     __slots__ = ("__dict__", "__weakref__", "_attention", "_counters", "group_id", "leader_term")
@@ -290,7 +291,8 @@ class PartitionStore(PartitionRecords):
             listener()
 
     def _note_change(self) -> None:
-        self._attention.note(self.group_id, self.machine, is_leader=self.leader_term > 0)
+        if self.leader_term or self._needs_attention_as_follower:
+            self._attention.note(self.group_id, self.machine, is_leader=self.leader_term > 0)
 
     def _report_removals(self) -> None:
         unreported = self.machine.queues.context.unreported

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from cluster.group import ProposalLost, ProposalOutcomeUnknown
+from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import RaftRefused
 from node.partition.commands import (
     Append,

@@ -37,7 +37,7 @@ from node.store.metadata.read_only import require_writable
 from node.store.metadata.topics.model import Topic
 from node.store.replica import codec
 from node.store.replica.instance import InstanceStore
-from node.store.replica.instance_group import propose_commands
+from node.store.replica.instance_group import propose_parked
 from node.store.replica.local import LocalReplica
 from node.store.replica.shared_entries import InstanceCommand
 from node.store.replica.shared_store import SharedStore
@@ -140,7 +140,7 @@ class SessionCalls:
             return False
         command = ChangeMqttSession(stamp, change.SerializeToString())
         addressed = InstanceCommand(topic.number, command, codec.encode(command), True, due_at_ms)
-        (reply,) = cast(list[object], await propose_commands(host.raft, shared, [addressed]))
+        reply = await propose_parked(host.raft, shared, addressed)
         if isinstance(reply, CommandRefused) or topic.number in shared.proposed:
             return False
         return shared.is_parked(topic.number) and not _instance(host, topic).machine.next_offset
