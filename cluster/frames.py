@@ -93,8 +93,6 @@ class Frames(asyncio.Protocol):
         self._connected = connected
         self._on_damage = on_damage
         self._transport: asyncio.Transport | None = None
-        self._posted: list[bytes] = []
-        self._posted_bytes = 0
         self._buffer = bytearray()
         self._needed_bytes = 0  # the buffer size at which parsing can continue
         self._queue: deque[bytes] = deque()
@@ -110,42 +108,20 @@ class Frames(asyncio.Protocol):
 
     def send(self, data: bytes, *more: bytes) -> None:
         """Sends the parts as one frame. It never blocks, and drops the frame after a disconnect."""
+        if self._transport is None:
+            return
         size = len(data)
-        if more or self._posted or size > _JOINED_BYTES_MAX:
-            self._append_frame((data, *more))
-            self.flush()
-        # The fast path for one small message, as most of Raft's are.
-        elif self._transport is not None:
-            self.sent_bytes += _HEADER_BYTES + size
-            self._transport.write(_pack(size, size ^ _ONES, crc32c(data)) + data)
-
-    def post(self, *parts: bytes) -> None:
-        """Like `send`, but combines all frames posted in this iteration of the event loop into one
-        write, because a write costs more than a small frame."""
-        if not self._posted:
-            asyncio.get_running_loop().call_soon(self.flush)
-        self._append_frame(parts)
-
-    def _append_frame(self, parts: tuple[bytes, ...]) -> None:
-        size = crc = 0
-        for part in parts:
+        crc = crc32c(data)
+        for part in more:
             size += len(part)
             crc = extend_crc32c(crc, part)
         assert size <= FRAME_BYTES_MAX, f"a frame of {size} bytes"
-        self._posted_bytes += _HEADER_BYTES + size
-        self._posted += (_pack(size, size ^ _ONES, crc), *parts)
-
-    def flush(self) -> None:
-        """Writes the posted frames."""
-        posted, self._posted = self._posted, []
-        size, self._posted_bytes = self._posted_bytes, 0
-        if self._transport is None or not posted:
-            return
-        self.sent_bytes += size
+        self.sent_bytes += _HEADER_BYTES + size
+        parts = _pack(size, size ^ _ONES, crc), data, *more
         if size <= _JOINED_BYTES_MAX:
-            self._transport.write(b"".join(posted))
+            self._transport.write(b"".join(parts))
         else:
-            self._transport.writelines(posted)
+            self._transport.writelines(parts)
 
     @property
     def unsent_bytes(self) -> int:

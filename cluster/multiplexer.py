@@ -1,8 +1,12 @@
 """Multiplexes streams over one connection between two nodes, with flow control per stream.
 
-Each frame (frames.py) holds a stream number, a kind and a payload. The side that opened the
-connection opens a stream by sending on a new number, and numbers only increase. Either side ends a
-stream with `_CLOSED`.
+Each message has a stream number, a kind and a payload. The side that opened the connection opens a
+stream by sending on a new number, and numbers only increase. Either side ends a stream with
+`_CLOSED`.
+
+The messages of one iteration of the event loop share a frame (frames.py), which has the number 0
+and lists them with their lengths. Release 0.5 and earlier ignore that number. Each message
+therefore has its own frame until the other end has sent a list; both begin with an empty one.
 
 The connection is always read. A stream sends only while it has credit, which starts at WINDOW_BYTES
 and is replenished as its reader consumes messages. A slow reader therefore blocks only its own
@@ -18,13 +22,19 @@ import asyncio
 import struct
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from typing import NoReturn
 
 from cluster.frames import Frames, wake
+from cluster.pump import Pump, Wait
 
 WINDOW_BYTES = 256 << 10
 _HEAD = struct.Struct("<QB")  # number and kind
 _HEAD_BYTES = _HEAD.size
-_pack, _unpack = _HEAD.pack, _HEAD.unpack_from
+_LIST_HEAD = _HEAD.pack(0, 0)
+_ITEM = struct.Struct("<QBI")  # number, kind and length
+_ITEM_BYTES = _ITEM.size
+_LIST_BYTES = 64 << 10  # A list of this size is sent at once.
 _BYTES = struct.Struct("<I")
 _CREDIT, _CLOSED = 254, 255  # control kinds; lower values are for the streams' users
 
@@ -40,8 +50,14 @@ class Multiplexer:
         self._streams: dict[int, SharedStream] = {}
         self._last_number = 0
         self.large_turn = asyncio.Lock()  # Its holder sends the next large message.
+        self._sends_lists = False
+        self._list: list[bytes] = []  # the head and the payload of each message
+        self._list_bytes = 0
+        self._loop = asyncio.get_running_loop()
         frames.sink = self._on_frame
         frames.on_lost.append(self._on_connection_lost)
+        if accept is None:
+            frames.send(_LIST_HEAD)
 
     def open(self) -> SharedStream:
         """Opens a stream. The other end learns of it from its first message."""
@@ -57,15 +73,50 @@ class Multiplexer:
             self._on_connection_lost()
         return stream
 
+    def post(self, number: int, kind: int, data: bytes = b"") -> None:
+        """Adds a message to the next frame."""
+        if not self._sends_lists:
+            self.frames.send(_HEAD.pack(number, kind), data)
+            return
+        if not self._list:
+            self._loop.call_soon(self._send_list)
+        self._list += _ITEM.pack(number, kind, len(data)), data
+        self._list_bytes += _ITEM_BYTES + len(data)
+        if self._list_bytes >= _LIST_BYTES:
+            self._send_list()
+
+    def _send_list(self) -> None:
+        if self._list:
+            parts, self._list = self._list, []
+            self._list_bytes = 0
+            self.frames.send(_LIST_HEAD, *parts)
+
     def _on_frame(self, frame: bytes) -> None:
-        number, kind = _unpack(frame)
-        stream = self._streams.get(number)
-        if stream is None:
-            if self._accept is None or number <= self._last_number:
-                return  # a late frame for a stream that was closed locally
-            stream = self._new_stream(number)
-            self._accept(stream)
-        stream.take(kind, frame[_HEAD_BYTES:])
+        """Raises ValueError or struct.error, which close the connection."""
+        number, kind = _HEAD.unpack_from(frame)
+        if number:
+            if stream := self._streams.get(number) or self._accept_stream(number):
+                stream.take(kind, frame[_HEAD_BYTES:])
+            return
+        if not self._sends_lists and self._accept is not None:
+            self.frames.send(_LIST_HEAD)
+        self._sends_lists = True
+        end = _HEAD_BYTES
+        while end < len(frame):
+            number, kind, size = _ITEM.unpack_from(frame, end)
+            end += _ITEM_BYTES + size
+            if end > len(frame):
+                raise ValueError(f"a message of stream {number} is longer than its frame")
+            if stream := self._streams.get(number) or self._accept_stream(number):
+                stream.take(kind, frame[end - size : end])
+
+    def _accept_stream(self, number: int) -> SharedStream | None:
+        """Returns None for a late message of a stream that was closed locally."""
+        if self._accept is None or number <= self._last_number:
+            return None
+        stream = self._new_stream(number)
+        self._accept(stream)
+        return stream
 
     def _on_connection_lost(self) -> None:
         why = str(self.frames.why_lost or "the peer closed the connection")
@@ -76,14 +127,15 @@ class Multiplexer:
 class SharedStream:
     """An ordered, bidirectional stream of messages, each with a kind below 254.
 
-    One task may wait in `receive` and another in `drained`. `on_end` is called when the other end
-    closes the stream or the connection is lost.
+    One task may wait in `receive` or `dispatch`, and another in `drained`. `on_end` is called when
+    the other end closes the stream or the connection is lost.
     """
 
     def __init__(self, owner: Multiplexer, number: int) -> None:
         self.on_end: Callable[[], object] | None = None
+        self.sent_messages = 0  # The later ones have certainly not left this node.
         self._owner = owner
-        self._post = owner.frames.post
+        self._post = partial(owner.post, number)
         self._number = number
         self._end_reason: str | None = None
         self._credit_bytes = WINDOW_BYTES  # the last message sent may overdraw it
@@ -91,19 +143,22 @@ class SharedStream:
         self._queue: deque[tuple[int, bytes]] = deque()
         self._queued_bytes = 0
         self._consumed_bytes = 0  # not yet returned as credit
+        self._pump: Pump | None = None  # set by `dispatch`
         self._receiver: asyncio.Future[None] | None = None
         self._sender: asyncio.Future[None] | None = None
 
-    def send(self, kind: int, data: bytes) -> None:
+    def send(self, kind: int, data: bytes) -> Wait | None:
         """Sends one message, or drops it if the stream has ended. It never blocks, so a caller that
-        sends many must await `drained` between them."""
+        sends many must observe the result."""
         if self._end_reason is not None:
-            return
+            return self.drained
         if self._credit_bytes > 0:
             self._credit_bytes -= _HEAD_BYTES + len(data)
-            self._post(_pack(self._number, kind), data)
+            self.sent_messages += 1
+            self._post(kind, data)
         else:
             self._held.append((kind, data))
+        return None if self._credit_bytes > 0 else self.drained
 
     async def send_large(self, kind: int, data: bytes) -> None:
         """Sends a message once the connection's buffer is low. Large messages of many streams would
@@ -111,7 +166,6 @@ class SharedStream:
         async with self._owner.large_turn:
             await self._owner.frames.drained()
             self.send(kind, data)
-            self._owner.frames.flush()
 
     async def drained(self) -> None:
         """Waits until the stream has credit. Raises ConnectionError if it has ended."""
@@ -135,31 +189,50 @@ class SharedStream:
                 await self._receiver
             finally:
                 self._receiver = None
+        return self._pop()
+
+    async def dispatch(self, handle: Callable[[int, bytes], Wait | None]) -> NoReturn:
+        """Calls `handle` with each kind and message as it arrives. Raises the errors of `handle`
+        and of `receive`."""
+
+        def handle_queued() -> Wait | None:
+            while self._queue:
+                if (wait := handle(*self._pop())) is not None:
+                    return wait
+            return None if self._end_reason is None else self.receive
+
+        self._pump = Pump()
+        await self._pump.run(handle_queued)
+
+    def _pop(self) -> tuple[int, bytes]:
         kind, data = self._queue.popleft()
         size = _HEAD_BYTES + len(data)
         self._queued_bytes -= size
         self._consumed_bytes += size
         if self._consumed_bytes >= WINDOW_BYTES // 2 and self._end_reason is None:
-            self._post(_pack(self._number, _CREDIT), _BYTES.pack(self._consumed_bytes))
+            self._post(_CREDIT, _BYTES.pack(self._consumed_bytes))
             self._consumed_bytes = 0
         return kind, data
 
     def close(self) -> None:
         """Closes the stream. Messages that have already arrived can still be received."""
         if self._end_reason is None:
-            self._post(_pack(self._number, _CLOSED))
+            self._post(_CLOSED)
             self._end("the stream was closed")
 
     # --- input from the other end ----------------------------------------------------------------
 
     def take(self, kind: int, data: bytes) -> None:
-        """Handles an incoming frame. Raises ValueError, which closes the connection."""
+        """Handles an incoming message. Raises ValueError, which closes the connection."""
         if kind < _CREDIT:
             if self._queued_bytes >= WINDOW_BYTES:
                 raise ValueError(f"stream {self._number} sent more than its window")
             self._queue.append((kind, data))
             self._queued_bytes += _HEAD_BYTES + len(data)
-            wake(self._receiver)
+            if self._pump is not None:
+                self._pump.advance()
+            elif self._receiver is not None and not self._receiver.done():
+                self._receiver.set_result(None)
         elif kind == _CREDIT:
             self._credit_bytes += _BYTES.unpack(data)[0]
             while self._held and self._credit_bytes > 0:
@@ -181,6 +254,8 @@ class SharedStream:
         self._held.clear()
         wake(self._receiver)
         wake(self._sender)
+        if self._pump is not None:  # A handler may be closing its own stream.
+            asyncio.get_running_loop().call_soon(self._pump.advance)
 
     def _raise_if_ended(self) -> None:
         if self._end_reason is not None:

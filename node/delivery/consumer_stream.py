@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.call import Call, Send
@@ -106,7 +107,7 @@ class ConsumerStream:
         response = wire.ConsumeResponse(**event)
         self._append(response, len(response.delivery.batch))
 
-    def send_delivery(self, delivery: wire.Delivery) -> None:
+    def send_delivery(self, delivery: wire.Delivery) -> Wait | None:
         """Sends a lease, together with answers that are deferred or have not been written yet."""
         response = wire.ConsumeResponse()
         response.delivery.CopyFrom(delivery)
@@ -121,6 +122,7 @@ class ConsumerStream:
                 self._out.pop()
                 self._out_messages -= 1
         self._append(response, len(delivery.batch))
+        return self.until_deliveries_drain if self._out_bytes > _UNCONTESTED_BYTES_MAX else None
 
     def _attach(self, answers: list[pb.Settled], response: wire.ConsumeResponse) -> bool:
         """Adds the answers to a delivery. Returns False instead if it would become too large."""

@@ -37,7 +37,7 @@ from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
-from node.delivery.queue.settings_in_force import settings_in_force
+from node.delivery.queue.settings_in_force import SettingsCache
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
@@ -90,7 +90,7 @@ class ConsumeService:
         self._counters = counters
         self._random = platform.random
         self._wall_ms = wall_ms
-        settings_of = partial(settings_in_force, router.catalog)
+        settings_of = SettingsCache(router.catalog).get
         self.dispatchers = DispatcherRegistry(
             router=router,
             settings_of=settings_of,

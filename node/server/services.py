@@ -229,7 +229,7 @@ class Services:
         self._build_access_control()
         self._build_dead_letters()
         self._build_consuming(channels)
-        self._build_producing(channels, pace)
+        self._build_producing(pace)
         self._build_admin()
         self._build_messaging(spill_files)
         self._build_mqtt()
@@ -327,14 +327,13 @@ class Services:
             router, self._access, dispatchers.queue_leader, self._random, self._tasks
         )
 
-    def _build_producing(self, channels: NodeChannels, pace: Pace) -> None:
+    def _build_producing(self, pace: Pace) -> None:
         router = self._router
         engine = self._cluster.platform.engine
         options = self._options
-        self._links = Links(channels=channels, tasks=self._tasks)
         sending = SendContext(
             router=router,
-            links=self._links,
+            links=Links(channels=self._channels, tasks=self._tasks),
             engine=engine,
             disk=self._disk,
             counters=self._counters,
@@ -778,7 +777,6 @@ class Services:
                 await self._events.flush(within_s=deadline.left_s())
         finally:  # Refusing work reads the catalog, whose storage may have failed.
             self._producing.queues.halt()
-            await self._links.close()
             self._consuming.dispatchers.close()
             await self._channels.close()
             self.mqtt.sessions.stop()

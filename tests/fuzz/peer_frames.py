@@ -13,6 +13,7 @@ from tests.fuzz.target import FuzzTarget
 
 _FRAME_BYTES_MAX = 1_000
 _HEAD = struct.Struct("<QB")
+_ITEM = struct.Struct("<QBI")
 _CREDIT, _CLOSED = 254, 255
 
 
@@ -71,21 +72,34 @@ async def _multiplex(payloads: list[bytes]) -> bool:
         if frames.why_lost is not None:
             assert isinstance(frames.why_lost, ValueError | struct.error), repr(frames.why_lost)
             break
-        number, kind = _HEAD.unpack_from(payload)
-        if number > max(expected, default=0):
-            expected[number] = []
-        if kind == _CLOSED and number in expected:
-            closed.add(number)
-        elif kind < _CREDIT and number in expected and number not in closed:
-            expected[number].append((kind, payload[_HEAD.size :]))
+        for number, kind, body in _items(payload):
+            if number > max(expected, default=0):
+                expected[number] = []
+            if kind == _CLOSED and number in expected:
+                closed.add(number)
+            elif kind < _CREDIT and number in expected and number not in closed:
+                expected[number].append((kind, body))
     is_accepted = frames.why_lost is None
     frames.connection_lost(None)
     received = [await _messages(stream) for stream in streams]
-    # A malformed frame can open one more stream before it ends the connection.
-    assert received == list(expected.values()) or (
-        not is_accepted and received == [*expected.values(), []]
-    )
+    if not is_accepted:  # The messages before the malformed one in its frame have arrived too.
+        pairs = zip(received, expected.values(), strict=False)
+        received = [messages[: len(earlier)] for messages, earlier in pairs]
+    assert received == list(expected.values())
     return is_accepted
+
+
+def _items(payload: bytes) -> list[tuple[int, int, bytes]]:
+    number, kind = _HEAD.unpack_from(payload)
+    rest = payload[_HEAD.size :]
+    if number:
+        return [(number, kind, rest)]
+    items = []
+    while rest:
+        number, kind, size = _ITEM.unpack_from(rest)
+        items.append((number, kind, rest[_ITEM.size :][:size]))
+        rest = rest[_ITEM.size + size :]
+    return items
 
 
 async def _messages(stream: SharedStream) -> list[tuple[int, bytes]]:
@@ -107,6 +121,8 @@ def _multiplexer_seeds() -> list[bytes]:
         (2, 2, b"more"),
     )
     payloads = [_HEAD.pack(number, kind) + body for number, kind, body in script]
+    items = [_ITEM.pack(number, kind, len(body)) + body for number, kind, body in script]
+    payloads.append(_HEAD.pack(0, 0) + b"".join(items))
     parts = [bytes((len(payload),)) + payload for payload in payloads]
     return [*parts, b"".join(parts)]
 

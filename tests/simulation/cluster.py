@@ -26,6 +26,7 @@ from cluster.identity import Identity
 from cluster.interfaces import Receiver, StorageError, Transport
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import status_of
+from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.server.broker import Broker, BrokerOptions
 from node.server.services import ServiceOptions, Services
 from node.store.metadata.topics import commands as t
@@ -40,7 +41,7 @@ from tests.simulation.machines import SimMachine, voter_violation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.network import NetworkFaults, SimNetwork, SimTransport
 from tests.simulation.remote_store import SimRemoteStore
-from tests.simulation.service_network import ServiceNetwork
+from tests.simulation.service_network import ServiceNetwork, ServicePort
 from tests.simulation.spill_files import SimSpillFiles
 
 FORGETTABLE_BATCHES = 20  # the most that `SimNode.crash` can forget
@@ -185,12 +186,11 @@ class SimNode:
         options = self.cluster.service_options
         if options.connect_source is ServiceOptions().connect_source:
             options = replace(options, connect_source=_unreachable_source)
+        self._port = ServicePort(self.cluster.between_nodes, self.node_id, self.cluster.task_failed)
         self.services = Services(
             broker.cluster,
             broker.router,
-            channels=lambda node_id: self.cluster.between_nodes.channel(
-                self.node_id, node_id, self.cluster.client_endpoint(node_id)
-            ),
+            channels=partial(PeerChannel, self._port),
             disk=self.disk,
             spill_files=self.spill_files,
             counters=broker.counters,
@@ -198,10 +198,9 @@ class SimNode:
             has_remote_store=broker.remote is not None,
         )
         self._server = self.cluster.clients.serve(
-            self.client_endpoint,
-            {**self.services.handlers(), **self.services.peer_handlers()},
-            status_of=status_of,
+            self.client_endpoint, self.services.handlers(), status_of=status_of
         )
+        self._port.listen(PeerServices(self.services.peer_handlers(), status_of=status_of))
 
     async def crash(self, *, wipe: bool = False, forget_synced: int = 0) -> None:
         """The process dies, and what was not synced may go with it; `wipe`: the disk as well.
@@ -211,6 +210,7 @@ class SimNode:
         self.crashed_run = self.runs
         self._transport.crash()
         self._server.cut()
+        self._port.cut()
         self.engine = self.engine.crash(self.cluster.random, forget_synced=forget_synced)
         await self._end(broker)
         if wipe:
@@ -244,6 +244,7 @@ class SimNode:
         await broker.hand_over_leaderships(within_s=5.0)
         await self.services.stop(grace_s=1.0)
         await self._server.stop()
+        await self._port.close()
         await broker.stop(grace_s=0.0)
         await self._transport.close()
 
@@ -258,6 +259,7 @@ class SimNode:
         with suppress(StorageError):  # A process that has crashed would not read its catalog.
             await self.services.stop(grace_s=0.0)
         await self._server.stop()
+        await self._port.close()
         await broker.stop(grace_s=0.0)
         await self._transport.close()
 
@@ -288,7 +290,7 @@ class SimCluster:
         self.clock = SimClock()
         self.network = SimNetwork(random, faults)
         self.clients = InProcessNetwork(lambda _endpoint: random.uniform(0.0001, 0.001))
-        self.between_nodes = ServiceNetwork(self.network, self.clients)
+        self.between_nodes = ServiceNetwork(self.network)
         # Recording would add traffic to the scenarios that count messages or writes.
         self.service_options = ServiceOptions(records_history=False)
         self.options = BrokerOptions(

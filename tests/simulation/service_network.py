@@ -1,55 +1,129 @@
-"""What the nodes of a simulated cluster send on to each other: the services' own streams and calls,
-on the ways of the simulated network. A blocked way holds what is on it; a block that outlasts
-`keepalive_ms` breaks the connections, as it does those of Raft (network.py)."""
+"""Carries the services' streams between simulated nodes, with the real multiplexer at both ends.
+
+A blocked way holds the frames that are on it. A block that outlasts `keepalive_ms` breaks the
+connection, as it does those of Raft (network.py).
+"""
 
 from __future__ import annotations
 
-from quorumq.testing.in_process import InProcessChannel, InProcessNetwork, InProcessServer
-from tests.simulation.network import SimNetwork
+import asyncio
+from collections import deque
+
+from cluster.interfaces import PeerError
+from cluster.multiplexer import Multiplexer
+from cluster.tasks import TaskGroup
 
 
 class ServiceNetwork:
-    """`servers`: where the nodes serve their clients, and each other."""
-
-    def __init__(self, network: SimNetwork, servers: InProcessNetwork) -> None:
+    def __init__(self, network):
         self.network = network
-        self.servers = servers
-        self.messages = 0  # sent between all nodes
-        self._channels: dict[tuple[int, int], list[InProcessChannel]] = {}
+        self.messages = 0  # the frames sent between all nodes
+        self.ports = {}  # of the running nodes, by id
         network.on_silence.append(self._silence)
 
-    def channel(self, sender: int, recipient: int, endpoint: str) -> InProcessChannel:
-        channels = self._channels.setdefault((sender, recipient), [])
-        channels[:] = [channel for channel in channels if channel.is_used]
-        channel = InProcessChannel(_Way(self, sender, recipient), endpoint)
-        channels.append(channel)
-        return channel
+    def is_blocked(self, one, other):
+        return self.network.is_blocked(one, other) or self.network.is_blocked(other, one)
 
-    def _silence(self, one: int, other: int) -> None:
-        for way in ((one, other), (other, one)):
-            for channel in self._channels.get(way, ()):
-                channel.cut()
+    def _silence(self, one, other):
+        if (port := self.ports.get(one)) is not None:
+            port.disconnect(other)
 
 
-class _Way(InProcessNetwork):
-    """From one node to another and back."""
+class ServicePort:
+    """Stands for the TcpTransport and the PeerServer of one process."""
 
-    def __init__(self, services: ServiceNetwork, sender: int, recipient: int) -> None:
-        super().__init__(lambda _endpoint: self._delay_s())
-        self._services = services
-        self._nodes = (sender, recipient)
+    def __init__(self, network, node_id, on_failure):
+        self.network = network
+        self.node_id = node_id
+        self.ends = {}  # of its connections in both directions
+        self._serve = None
+        self._opened = {}  # multiplexers by node id
+        self._tasks = TaskGroup("peer services", on_failure=on_failure)
 
-    def server(self, endpoint: str) -> InProcessServer | None:
-        return None if self._is_blocked() else self._services.servers.server(endpoint)
+    def listen(self, serve):
+        self._serve = serve
+        self.network.ports[self.node_id] = self
 
-    def _is_blocked(self) -> bool:
-        one, other = self._nodes
-        network = self._services.network
-        return network.is_blocked(one, other) or network.is_blocked(other, one)
+    async def services(self, node_id):
+        if not self._is_connected(node_id):
+            await asyncio.sleep(2 * self.network.network.delay_s())
+        if not self._is_connected(node_id):
+            self._connect(node_id)
+        return self._opened[node_id]
 
-    def _delay_s(self) -> float:
-        """What is sent into a block arrives when it could be healed at the latest."""
-        self._services.messages += 1
-        network = self._services.network
-        delay_s = network.delay_s()
-        return delay_s + network.faults.keepalive_ms / 1000 if self._is_blocked() else delay_s
+    def _is_connected(self, node_id):
+        return node_id in self._opened and not self._opened[node_id].frames.lost
+
+    def _connect(self, node_id):
+        peer = self.network.ports.get(node_id)
+        if peer is None or self._serve is None or self.network.is_blocked(self.node_id, node_id):
+            raise PeerError("UNREACHABLE", f"no connection to node {node_id}")
+        here, there = _End(self), _End(peer)
+        here.other, there.other = there, here
+        Multiplexer(there, accept=peer.accept)
+        self._opened[node_id] = Multiplexer(here)
+
+    def accept(self, stream):
+        stream.on_end = self._tasks.start(self._serve(stream), name="service").cancel
+
+    def disconnect(self, node_id=None):
+        for end in list(self.ends):
+            if node_id in (None, end.other.port.node_id):
+                end.lose()
+                end.other.lose()
+
+    def cut(self):
+        """Breaks all connections, as the end of the process does."""
+        if self.network.ports.get(self.node_id) is self:
+            del self.network.ports[self.node_id]
+        self._serve = None
+        self.disconnect()
+
+    async def close(self):
+        self.cut()
+        await self._tasks.cancel_and_wait()
+
+
+class _End:
+    """The part of cluster.frames.Frames that a multiplexer uses."""
+
+    def __init__(self, port):
+        self.port = port
+        self.other = None
+        self.sink = None
+        self.on_lost = []
+        self.lost = False
+        self.why_lost = None
+        self._on_the_way = deque()
+        self._last_at = 0.0
+        port.ends[self] = None
+
+    def send(self, *parts):
+        if self.lost:
+            return
+        services = self.port.network
+        services.messages += 1
+        delay_s = services.network.delay_s()
+        if services.is_blocked(self.port.node_id, self.other.port.node_id):
+            # The frame arrives when the block could have been healed at the latest.
+            delay_s += services.network.faults.keepalive_ms / 1000
+        loop = asyncio.get_running_loop()
+        self._last_at = max(self._last_at, loop.time() + delay_s)
+        self._on_the_way.append(b"".join(parts))
+        loop.call_at(self._last_at, self._arrive)
+
+    def _arrive(self):
+        if not self.lost:
+            self.other.sink(self._on_the_way.popleft())
+
+    async def drained(self):
+        if self.lost:
+            raise ConnectionError("the connection was reset")
+
+    def lose(self):
+        if not self.lost:
+            self.lost = True
+            del self.port.ends[self]
+            self._on_the_way.clear()
+            for callback in self.on_lost:
+                callback()

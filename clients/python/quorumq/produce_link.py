@@ -1,8 +1,4 @@
-"""A pipelined ProduceStream to one node: requests out in order, each answer to its request.
-
-Generic over the messages, so that a node forwards to a leader with the same class and its own
-opaque twins: it tells how a request gets its id and how an answer tells it.
-"""
+"""A pipelined ProduceStream to one node: requests out in order, each answer to its request."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ failure carries a gRPC status, so that a caller handles it like that of any othe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import aclosing
+from collections.abc import Callable, Mapping
+from contextlib import aclosing, suppress
 from typing import Any, Generic, Self
 
 import grpc
@@ -22,11 +22,12 @@ from google.rpc import status_pb2  # type: ignore[import-untyped]
 
 from cluster.interfaces import PeerError
 from cluster.multiplexer import WINDOW_BYTES, SharedStream
+from cluster.pump import Wait
 from cluster.transport import TcpTransport
 from node.base.rpc.call import Handler, StatusOf
-from quorumq.channel import CallFailed, Channel, Kind, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel import CallFailed, Kind, Method, Q, R, ResponseStream
 
-NodeChannels = Callable[[int], Channel]  # by node id
+NodeChannels = Callable[[int], "PeerChannel"]  # by node id
 
 # This limits the streams of all other nodes, which open them to forward produce requests and Reads.
 STREAMS_MAX = 10_000
@@ -49,9 +50,9 @@ class SharedChannels:
 
     def __init__(self, new_channel: NodeChannels) -> None:
         self._new_channel = new_channel
-        self._channels: dict[int, Channel] = {}  # by node id
+        self._channels: dict[int, PeerChannel] = {}  # by node id
 
-    def __call__(self, node_id: int) -> Channel:
+    def __call__(self, node_id: int) -> PeerChannel:
         channel = self._channels.get(node_id)
         if channel is None:
             channel = self._channels[node_id] = self._new_channel(node_id)
@@ -90,7 +91,7 @@ class PeerChannel:
     def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
         return PeerStream(self, method, request)
 
-    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+    def bidi_stream(self, method: Method[Q, R]) -> PeerStream[Q, R]:
         return PeerStream(self, method, None)
 
     async def close(self) -> None:
@@ -105,7 +106,7 @@ class PeerStream(Generic[Q, R]):
         channel.streams[self] = None
         self._channel = channel
         self._method = method
-        self._request = request  # The only request of a server stream. None if it is bidirectional.
+        self._early = [] if request is None else [request]  # sent once the stream is open
         self._shared: SharedStream | None = None  # None until the stream has been opened.
         self._opening = asyncio.Lock()  # The reader and the writer may both try to open it.
         self._cancelled = False
@@ -113,21 +114,46 @@ class PeerStream(Generic[Q, R]):
     def __aiter__(self) -> Self:
         return self
 
+    @property
+    def sent_requests(self) -> int:
+        """How many requests may have reached the other node."""
+        return 0 if self._shared is None else self._shared.sent_messages - 1
+
     async def __anext__(self) -> R:
         shared = self._shared or await self._open()
         try:
-            kind, data = await shared.receive()
-            if kind == _RESPONSE:
-                return self._method.decode_response(data)
+            return self._decode(*await shared.receive())
         except ConnectionError as error:
             raise self._broken(str(error)) from None
+
+    async def dispatch(self, handle: Callable[[R], Wait | None]) -> None:
+        """Calls `handle` with each response as it arrives, until the end. Raises CallFailed."""
+        shared = self._shared or await self._open()
+        try:
+            await shared.dispatch(lambda kind, data: handle(self._decode(kind, data)))
+        except StopAsyncIteration:
+            return
+        except ConnectionError as error:
+            raise self._broken(str(error)) from None
+
+    def _decode(self, kind: int, data: bytes) -> R:
+        """Raises StopAsyncIteration or CallFailed if the message ends the stream."""
+        if kind != _RESPONSE:
+            self._end()
+            raise StopAsyncIteration if kind == _NO_MORE_RESPONSES else _decode_status(data)
+        try:
+            return self._method.decode_response(data)
         except DecodeError as error:
             self._end()
             raise CallFailed(grpc.StatusCode.INTERNAL, f"no response: {error}") from None
-        self._end()
-        if kind == _NO_MORE_RESPONSES:
-            raise StopAsyncIteration
-        raise _decode_status(data)
+
+    def send(self, request: Q) -> None:
+        """Sends a request without waiting, so the caller must limit how many are unanswered. Only
+        the reader learns of a failure."""
+        if self._shared is None:
+            self._early.append(request)
+        else:
+            self._shared.send(_REQUEST, self._method.encode_request(request))
 
     async def write(self, request: Q) -> None:
         shared = self._shared or await self._open()
@@ -158,8 +184,9 @@ class PeerStream(Generic[Q, R]):
                     raise self._broken("cancelled")
                 self._shared = services.open()
                 self._shared.send(_METHOD, self._method.path.encode())
-                if self._request is not None:
-                    self._shared.send(_REQUEST, self._method.encode_request(self._request))
+                for request in self._early:
+                    self.send(request)
+                self._early.clear()
             return self._shared
 
     def _end(self) -> None:
@@ -215,11 +242,10 @@ class PeerServices:
         if handler is None or handler.method.kind is Kind.UNARY:
             raise PeerError("UNIMPLEMENTED", f"no stream {path!r}")
         call = PeerCall(stream, handler.method)
-        requests = _requests(stream, handler.method)
         if handler.method.kind is Kind.BIDI_STREAM:
-            await handler.function(requests, call)
+            await handler.function(call, call)
             return
-        async for request in requests:
+        async for request in call:
             async with aclosing(handler.function(request, call)) as responses:
                 async for response in responses:
                     await call.write(response)
@@ -228,37 +254,54 @@ class PeerServices:
 
 
 class PeerCall:
-    """Represents a stream that another node has opened. It has no deadline."""
+    """Represents a stream that another node has opened, and iterates over its requests. It has no
+    deadline."""
 
     def __init__(self, stream: SharedStream, method: Method[Any, Any]) -> None:
         self._stream = stream
+        self._large_response = b""
         self._method = method
 
     def time_remaining(self) -> float | None:
         return None
 
-    async def write(self, response: Any) -> None:
-        data = self._method.encode_response(response)
-        if len(data) < WINDOW_BYTES:
-            self._stream.send(_RESPONSE, data)
-        else:
-            await self._stream.send_large(_RESPONSE, data)
-        del data  # A slow reader would keep it in memory.
-        await self._stream.drained()
+    def __aiter__(self) -> Self:
+        return self
 
+    async def __anext__(self) -> Any:
+        return self._decode(*await self._stream.receive())
 
-async def _requests(stream: SharedStream, method: Method[Any, Any]) -> AsyncIterator[Any]:
-    while True:
-        kind, data = await stream.receive()
+    async def dispatch(self, handle: Callable[[Any], Wait | None]) -> None:
+        """Calls `handle` with each request as it arrives, until the caller has sent its last."""
+        with suppress(StopAsyncIteration):
+            await self._stream.dispatch(lambda kind, data: handle(self._decode(kind, data)))
+
+    def _decode(self, kind: int, data: bytes) -> Any:
         if kind == _NO_MORE_REQUESTS:
-            return
+            raise StopAsyncIteration
         if kind != _REQUEST:
             raise PeerError("CORRUPT", f"a message of kind {kind} where requests come")
         try:
-            request = method.decode_request(data)
+            return self._method.decode_request(data)
         except DecodeError as error:
-            raise PeerError("CORRUPT", f"no {method.path} request: {error}") from error
-        yield request
+            raise PeerError("CORRUPT", f"no {self._method.path} request: {error}") from error
+
+    def send(self, response: Any) -> Wait | None:
+        """Sends a response. The caller must await the result, if there is one."""
+        data = self._method.encode_response(response)
+        if len(data) < WINDOW_BYTES:
+            return self._stream.send(_RESPONSE, data)
+        self._large_response = data
+        return self._send_large
+
+    async def _send_large(self) -> None:
+        await self._stream.send_large(_RESPONSE, self._large_response)
+        self._large_response = b""  # A slow reader would keep it in memory.
+        await self._stream.drained()
+
+    async def write(self, response: Any) -> None:
+        if (wait := self.send(response)) is not None:
+            await wait()
 
 
 def _encode_status(failure: CallFailed) -> bytes:

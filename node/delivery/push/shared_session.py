@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from cluster.pump import Wait
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
@@ -70,6 +71,7 @@ class SharedSession:
         self.paused: dict[int, PartitionHoldings] = {}
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
+        self._has_ended = False
         self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
         self._has_room = asyncio.Event()
         self._waiting_time = WaitingTime()
@@ -78,14 +80,24 @@ class SharedSession:
         # This has the loop time and the error of each partition, until its next delivery.
         self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
 
-    async def receive(self, event: wire.ConsumeResponse) -> None:
-        """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
-        if not event.HasField("delivery"):
-            if event.status.HasField("error"):
-                self._note_error(event.status)
-            return
-        self._arrived(event.delivery)
+    def receive(self, delivery: wire.Delivery) -> Wait | None:
+        """Takes a lease. It blocks the leader's link while the buffer is full."""
+        if self._has_ended:
+            return None
+        self._read_failures.pop(delivery.partition, None)
+        holdings = self._holdings(delivery.partition)
+        messages, record_bytes = holdings.messages(delivery)
+        self.record_bytes = max(record_bytes, (self.record_bytes + record_bytes) // 2)
+        if holdings.is_returning:
+            self._return(messages)
+        else:
+            self.buffer += messages
+            self._arrivals.append((delivery, messages))
+            self._count(record_bytes * len(messages))
         self.changed()
+        return self._until_room if self.buffered_bytes > BUFFER_BYTES_MAX else None
+
+    async def _until_room(self) -> None:
         while self.buffered_bytes > BUFFER_BYTES_MAX:
             self._has_room.clear()
             await self._has_room.wait()
@@ -95,7 +107,7 @@ class SharedSession:
         loop time. A leader repeats the error about once a second while records are requested."""
         return [why for at, why in self._read_failures.values() if at > since]
 
-    def _note_error(self, status: wire.PartitionStatus) -> None:
+    def note_error(self, status: wire.PartitionStatus) -> None:
         why = RequestRefused.from_error(status.error)
         if why.reason in UNREADABLE_REASONS:
             now = asyncio.get_running_loop().time()
@@ -253,6 +265,7 @@ class SharedSession:
 
     def end(self) -> None:
         """Forgets all leases. Their records return to the queue with the end of the session."""
+        self._has_ended = True
         self.buffer.clear()
         self._count(-self.buffered_bytes)
         self.paused.clear()
@@ -268,18 +281,6 @@ class SharedSession:
         if (holdings := self._partitions.get(partition)) is None:
             holdings = self._partitions[partition] = PartitionHoldings(partition)
         return holdings
-
-    def _arrived(self, delivery: wire.Delivery) -> None:
-        self._read_failures.pop(delivery.partition, None)
-        holdings = self._holdings(delivery.partition)
-        messages, record_bytes = holdings.messages(delivery)
-        self.record_bytes = max(record_bytes, (self.record_bytes + record_bytes) // 2)
-        if holdings.is_returning:
-            self._return(messages)
-        else:
-            self.buffer += messages
-            self._arrivals.append((delivery, messages))
-            self._count(record_bytes * len(messages))
 
     def _settled(self, holdings: PartitionHoldings, plan: SettlementPlan) -> None:
         """Takes a leader's answer, and repeats the request if its outcome is open."""

@@ -215,8 +215,8 @@ class ReplicatedSources:
             if event.HasField("opened"):
                 shared.session_id = event.opened.session_id
                 source.use_session(shared)
-            elif source.failure is None:
-                await shared.receive(event)
+            elif source.failure is None and event.status.HasField("error"):
+                shared.note_error(event.status)
 
         try:
             async with self.open_session(request, receive, kind.role) as session:
@@ -224,6 +224,7 @@ class ReplicatedSources:
                     session, self.read_ahead, source.changed, source.has_waiters, source.settings
                 )
                 session.on_change = source.changed
+                session.deliver = shared.receive
                 try:
                     await session.run(self._close_when_idle(source, kind))
                 finally:

@@ -15,6 +15,26 @@ from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1.objects_pb2 import QueueDefinition
 
 _SQS_ATTRIBUTES = "sqs"
+_CACHED_MAX = 10_000
+
+
+class SettingsCache:
+    """Keeps the results of `settings_in_force` until the catalog changes. Each message needs them
+    several times."""
+
+    def __init__(self, catalog: MirrorTables) -> None:
+        self._catalog = catalog
+        self._version = catalog.version
+        self._settings: dict[str, QueueSettings | None] = {}
+
+    def get(self, subscription_id: str) -> QueueSettings | None:
+        if self._version != self._catalog.version or len(self._settings) > _CACHED_MAX:
+            self._version = self._catalog.version
+            self._settings.clear()
+        if (settings := self._settings.get(subscription_id)) is None:
+            settings = settings_in_force(self._catalog, subscription_id)
+            self._settings[subscription_id] = settings
+        return settings
 
 
 def settings_in_force(catalog: MirrorTables, subscription_id: str) -> QueueSettings | None:

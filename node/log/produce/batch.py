@@ -25,6 +25,7 @@ from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import TopicSettings, settings_of
 from node.store.replica import codec
+from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2 as pb
 
@@ -188,22 +189,26 @@ class ProducedBatch:
                 commands.Reason.BAD_REQUEST, "expected_next_offset with several dedup ids"
             )
 
-    def request(self) -> wire.ProduceRequest:
-        """Returns the request that forwards the batch to its leader."""
-        request = wire.ProduceRequest(
-            topic=self.topic.name,
-            topic_id=self.topic.topic_id,
-            partition=self.partition,
-            batch=bytes(self.batch),
-            expected_next_offset=self.expected_next_offset,
-            partition_epoch=self.partition_epoch or None,
-        )
+    def request(self, leader_term: int) -> forward.ForwardedProduce:
+        """Returns the request that forwards the batch to its leader, which accepts it only if it
+        leads in that term."""
+        forwarded = forward.ForwardedProduce(leader_term=leader_term)
+        request = forwarded.produce  # It is filled in place, since a constructor would copy it.
+        request.topic = self.topic.name
+        request.topic_id = self.topic.topic_id
+        request.partition = self.partition
+        request.batch = bytes(self.batch)
+        if self.expected_next_offset is not None:
+            request.expected_next_offset = self.expected_next_offset
+        if self.partition_epoch:
+            request.partition_epoch = self.partition_epoch
         if self.producer is not None:
-            request.producer.producer_id = self.producer.producer_id
-            request.producer.epoch = self.producer.epoch
-            request.producer.base_sequence = self.producer.base_sequence
-            request.producer.sequence_rules = self.producer.rules
+            producer = request.producer
+            producer.producer_id = self.producer.producer_id
+            producer.epoch = self.producer.epoch
+            producer.base_sequence = self.producer.base_sequence
+            producer.sequence_rules = self.producer.rules
             if self.transaction is not None:
-                request.producer.transaction = codec.encode_transaction(self.transaction)
-                request.producer.commits_transaction = self.commits
-        return request
+                producer.transaction = codec.encode_transaction(self.transaction)
+                producer.commits_transaction = self.commits
+        return forwarded

@@ -5,58 +5,72 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cluster.tasks import TaskGroup
+from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S
 from node.base.rpc.methods import FORWARDED_PRODUCE
-from node.base.rpc.peer_channel import NodeChannels
+from node.base.rpc.peer_channel import NodeChannels, PeerChannel
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
-from quorumq.channel import Channel
-from quorumq.errors import QuorumqError
-from quorumq.produce_link import OUTSTANDING_MAX, ProduceLink
+from quorumq.channel import CallFailed
+from quorumq.errors import ConnectionLost, QuorumqError, Unreachable
 
 Answered = Callable[[wire.ProduceResponse | QuorumqError], None]
 
-# This applies to each node, and includes batches whose callers have already timed out.
+# These apply to each node, and include batches whose callers have already timed out.
 UNANSWERED_BYTES_MAX = 32 << 20
+UNANSWERED_REQUESTS_MAX = 1_024
+_CONNECT_TIMEOUT_S = 2.0
 
 
 class ForwardingLink:
-    """Wraps the stream to one node. It is replaced when the stream breaks."""
+    """The stream to one node. It is replaced when the stream breaks."""
 
-    def __init__(self, channel: Channel, on_end: Callable[[], None]) -> None:
+    def __init__(self, channel: PeerChannel) -> None:
         self._channel = channel
+        self._stream = channel.bidi_stream(FORWARDED_PRODUCE)
+        self._last_id = 0
+        self._unanswered: dict[int, tuple[int, Answered]] = {}  # with the size, by request id
         self._unanswered_bytes = 0
-        self._link = ProduceLink(
-            channel,
-            FORWARDED_PRODUCE,
-            attach_id=_attach_id,
-            id_of=lambda response: response.produced.request_id,
-            on_end=lambda _error: on_end(),
-        )
 
     @property
     def is_full(self) -> bool:
         return (
-            self._link.outstanding >= OUTSTANDING_MAX
+            len(self._unanswered) >= UNANSWERED_REQUESTS_MAX
             or self._unanswered_bytes >= UNANSWERED_BYTES_MAX
         )
 
-    def send(
-        self, request: wire.ProduceRequest, size: int, leader_term: int, answered: Answered
-    ) -> None:
-        """Sends a batch of `size` bytes, which the node accepts only if it leads in that term."""
+    def send(self, request: forward.ForwardedProduce, size: int, answered: Answered) -> None:
+        """Sends a batch of `size` bytes. `answered` later receives the response, or Unreachable if
+        the batch was certainly not sent, or else ConnectionLost."""
+        self._last_id += 1
+        self._unanswered[self._last_id] = size, answered
         self._unanswered_bytes += size
+        request.produce.request_id = self._last_id
+        self._stream.send(request)
 
-        def done(result: wire.ProduceStreamResponse | QuorumqError) -> None:
-            self._unanswered_bytes -= size
-            answered(result if isinstance(result, QuorumqError) else result.produced)
+    async def run(self) -> str:
+        """Handles the responses, and returns why the stream has ended."""
+        try:
+            await self._channel.ready(_CONNECT_TIMEOUT_S)
+            await self._stream.dispatch(self._answer)
+        except CallFailed as failure:
+            return failure.details
+        return "it ended the stream"
 
-        self._link.send(forward.ForwardedProduce(produce=request, leader_term=leader_term), done)
+    def _answer(self, response: wire.ProduceStreamResponse) -> None:
+        produced = response.produced
+        size, answered = self._unanswered.pop(produced.request_id)
+        self._unanswered_bytes -= size
+        answered(produced)
 
-    async def close(self) -> None:
-        await self._link.close()
-        await self._channel.close()
+    def close(self, why: str) -> None:
+        """Fails the unanswered batches in the order in which they were sent."""
+        self._stream.cancel()
+        text = f"the connection to {self._channel.endpoint} broke: {why}"
+        unanswered, self._unanswered = self._unanswered, {}
+        for request_id, (_, answered) in unanswered.items():
+            was_sent = request_id <= self._stream.sent_requests
+            answered(ConnectionLost(text) if was_sent else Unreachable(text))
 
 
 class Links:
@@ -73,22 +87,19 @@ class Links:
             return link
         if asyncio.get_running_loop().time() < self._not_before.get(node_id, 0.0):
             return None
-        link = ForwardingLink(self._channels(node_id), lambda: self._ended(node_id))
+        link = ForwardingLink(self._channels(node_id))
+        try:
+            self._tasks.start(self._run(node_id, link), name=f"link to node {node_id}")
+        except TaskGroupClosing:
+            return None
         self._links[node_id] = link
         return link
 
-    async def close(self) -> None:
-        while self._links:
-            _, link = self._links.popitem()
-            await link.close()
-
-    def _ended(self, node_id: int) -> None:
-        link = self._links.pop(node_id, None)
-        if link is not None:
+    async def _run(self, node_id: int, link: ForwardingLink) -> None:
+        why = "the link was closed"
+        try:
+            why = await link.run()
+        finally:
+            del self._links[node_id]
             self._not_before[node_id] = asyncio.get_running_loop().time() + RETRY_S
-            self._tasks.start(link.close(), name=f"close link to node {node_id}")
-
-
-def _attach_id(request: forward.ForwardedProduce, request_id: int) -> forward.ForwardedProduce:
-    request.produce.request_id = request_id
-    return request
+            link.close(why)

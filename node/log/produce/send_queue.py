@@ -307,8 +307,6 @@ class SendQueue:
             return  # The batch has been answered or sent again meanwhile.
         if error is None:
             reply = future.result()
-            if type(reply) is list:  # See `propose_commands`.
-                (reply,) = reply
             if isinstance(reply, (Appended, AppendedInPart)):
                 response = self._responses.stored(batch, reply, self._sent_to, self._loop.time())
                 self._finish(batch, response)
@@ -334,7 +332,7 @@ class SendQueue:
         attempt = self._begin_attempt(batch, leadership)
         self._node.counters.forwarded_requests += 1
         answered = partial(self._forwarding_ended, batch, attempt)
-        link.send(batch.request(), batch.size, term, answered)
+        link.send(batch.request(term), batch.size, answered)
         return True
 
     def _forwarding_ended(
@@ -347,7 +345,7 @@ class SendQueue:
             self._link_failed(batch, result)
         elif result.HasField("error") and reason_of(result.error):
             self._leader_refused(batch, result.error)
-        elif unfinished(one.error for one in result.results) and batch.is_repeatable():
+        elif result.results and _has_unfinished(result) and batch.is_repeatable():
             batch.in_doubt = True
             self._retry_soon()
             self._requeue(batch)
@@ -477,3 +475,7 @@ class SendQueue:
         if next_at < inf:
             self._expire_at(next_at)
         self._send_queued()
+
+
+def _has_unfinished(response: wire.ProduceResponse) -> bool:
+    return bool(unfinished(one.error for one in response.results))

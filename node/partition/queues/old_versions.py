@@ -6,6 +6,7 @@ A cluster runs under them until all its nodes are upgraded, and old logs are rep
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 from cluster import features
 from node.partition.commands import DEAD_LETTERS_MAX
@@ -40,12 +41,15 @@ _EMPTY_TURN = QueueTurn(0)
 
 def without_newer_fields(turn: QueueTurn, machine_version: int) -> QueueTurn:
     """Returns the turn with default values in the fields that this version ignores."""
-    defaults = {
-        name: getattr(_EMPTY_TURN, name)
-        for name, since in _TURN_FIELDS_SINCE.items()
-        if machine_version < since and getattr(turn, name)
-    }
-    return replace(turn, **defaults) if defaults else turn
+    for name in _newer_fields(machine_version):
+        if getattr(turn, name):
+            turn = replace(turn, **{name: getattr(_EMPTY_TURN, name)})
+    return turn
+
+
+@cache
+def _newer_fields(machine_version: int) -> list[str]:
+    return [name for name, since in _TURN_FIELDS_SINCE.items() if machine_version < since]
 
 
 def retries_dead_letters(pending_records: int, machine_version: int) -> bool:

@@ -46,24 +46,25 @@ class VersionSwitch(asyncio.Protocol):
     def __init__(self, server: AmqpPortServer) -> None:
         self.selected = asyncio.Protocol()
         self._server = server
-        self._received: bytes | None = b""  # until the header is complete
+        self._received = b""  # until the header is complete
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S_MAX, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        if self._received is not None:
-            data = self._received = self._received + data
-            if len(data) < HEADER_BYTES:
-                return
-            self._received = None
-            self._timer.cancel()
-            if self._server.is_stopping:
-                self._transport.abort()
-                return
-            self.selected = self._server.connection_for(data[:HEADER_BYTES])
-            self.selected.connection_made(self._transport)
+        self._received += data
+        if len(self._received) < HEADER_BYTES:
+            return
+        data, self._received = self._received, b""
+        self._timer.cancel()
+        if self._server.is_stopping:
+            self._transport.abort()
+            return
+        self.selected = self._server.connection_for(data[:HEADER_BYTES])
+        self.selected.connection_made(self._transport)
+        # The listener looks this method up for each read, so later input bypasses the switch.
+        self.data_received = self.selected.data_received  # type: ignore[method-assign]
         self.selected.data_received(data)
 
     def connection_lost(self, error: Exception | None) -> None:

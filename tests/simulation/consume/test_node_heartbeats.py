@@ -62,7 +62,7 @@ async def test_one_message_covers_all_sessions(cluster, connect):
     await asyncio.sleep(4)
     calls = await calls_during(4)
     assert calls["ConsumerTimeouts.renew"] == 4
-    assert calls["LeaderLink.handle"] == calls["PartitionRouter.ask"] == 0
+    assert calls["LeaderLink.send"] == calls["PartitionRouter.ask"] == 0
     assert calls["Dispatcher.tick"] == 0
 
 

@@ -117,14 +117,14 @@ async def test_repeated_and_foreign_acks_do_not_widen_the_window(cluster: SimClu
 @pytest.mark.longer
 def test_a_job_moves_the_credit_of_one_idle_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     allows: list[own.Allow] = []
-    handle = LeaderLink.handle
+    handle = LeaderLink.send
 
     def counting(link: LeaderLink, request: own.ConsumeLinkRequest) -> None:
         if request.HasField("allow"):
             allows.append(request.allow)
         handle(link, request)
 
-    monkeypatch.setattr(LeaderLink, "handle", counting)
+    monkeypatch.setattr(LeaderLink, "send", counting)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster)

@@ -160,6 +160,8 @@ class Mqtt(QueueClients):
 class Native(QueueClients):
     """Uses the Python library, and a topic with a Raft group of its own."""
 
+    placement = "dedicated"
+
     def connect(self, node_id):
         """Returns a client whose channels all lead to one node."""
         endpoint = self.cluster.client_endpoint(node_id)
@@ -171,7 +173,7 @@ class Native(QueueClients):
 
     async def create(self):
         async with await self.connect(1) as client:
-            await client.admin.create_topic(self.name)
+            await client.admin.create_topic(self.name, placement=self.placement)
             await client.admin.create_subscription(self.name, "q", kind="queue", start="earliest")
 
     async def open(self, node_id):
@@ -189,6 +191,10 @@ class Native(QueueClients):
         await self.client.close()
 
 
+class NativeShared(Native):
+    placement = "shared"
+
+
 PROTOCOLS = {
     "amqp": Amqp,
     "amqp10": Amqp10,
@@ -196,4 +202,5 @@ PROTOCOLS = {
     "stomp": Stomp,
     "mqtt": Mqtt,
     "native": Native,
+    "native-shared": NativeShared,
 }

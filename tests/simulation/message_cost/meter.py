@@ -20,7 +20,7 @@ class MessageCost:
     flushes: float  # of the node with the most
     entries: float  # in all Raft logs, counted once for all replicas
     envelopes: float  # of Raft, between all nodes
-    forwarded: float  # messages on the services' streams between all nodes
+    forwarded: float  # frames of the services' streams between all nodes
     functions: Counter  # calls on all nodes, by file and function
     profile: cProfile.Profile
 

@@ -29,6 +29,7 @@ class Steady:
     size: int = 1_000
 
     async def measure(self, cluster, protocol):
+        cluster.clients.latency_s = lambda _endpoint: 0.0005  # Jitter would spread a burst.
         queues = [protocol(cluster, f"q{number}") for number in range(self.queues)]
         for queue in queues:
             await queue.create()
@@ -85,6 +86,7 @@ SHAPES = {
     "small": Steady(queues=6, messages=36, interval_ms=20),
     "turns": Steady(queues=50, messages=100, interval_ms=10),
     "light": Steady(queues=50, messages=200, interval_ms=5),
+    "simultaneous": Steady(queues=50, messages=50, interval_ms=0),
     "wide": Steady(queues=100, messages=100, interval_ms=10),
     # Virtual time has no CPU limit, so bursts stand for what gathers while a node is busy.
     "saturated": Steady(queues=10, messages=600, interval_ms=25, burst=50),

@@ -263,7 +263,7 @@ async def test_an_unknown_peer_that_does_not_wait_for_answers_is_ended() -> None
             frames.send(question)
             assert await told(frames) == "ACCEPTED"
         for _ in range(1_000):
-            frames.post(question)
+            frames.send(question)
         while await told(frames) != "ENDED":
             pass
         assert asked <= 4

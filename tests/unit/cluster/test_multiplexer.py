@@ -198,3 +198,74 @@ async def test_large_messages_of_many_streams_do_not_pile_up_in_the_connection()
 
         unsent = await asyncio.gather(*[send(services.open()) for _ in range(20)])
         assert max(unsent) < 2 * len(message)
+
+
+class RecordedFrames:
+    """Keeps the frames that a multiplexer sends."""
+
+    lost = False
+
+    def __init__(self):
+        self.sent = []
+        self.on_lost = []
+
+    def send(self, *parts):
+        self.sent.append(b"".join(parts))
+
+    def pass_to(self, other):
+        while self.sent:
+            other.sink(self.sent.pop(0))
+
+
+async def test_the_messages_of_one_iteration_share_a_frame():
+    here, there, accepted = RecordedFrames(), RecordedFrames(), []
+    services = Multiplexer(here)
+    Multiplexer(there, accept=accepted.append)
+    here.pass_to(there)
+    there.pass_to(here)
+    for number in range(50):
+        services.open().send(number, bytes(number))
+    await asyncio.sleep(0)
+    (frame,) = here.sent
+    here.pass_to(there)
+    assert [await one.receive() for one in accepted] == [(n, bytes(n)) for n in range(50)]
+    with pytest.raises(ValueError, match="longer than its frame"):
+        there.sink(frame[:-1])
+
+
+async def test_a_node_that_sends_no_lists_receives_single_messages():
+    frames = RecordedFrames()
+    stream = Multiplexer(frames).open()
+    stream.send(7, b"one")
+    stream.send(7, b"two")
+    head = (1).to_bytes(8, "little") + b"\7"
+    assert frames.sent == [bytes(9), head + b"one", head + b"two"]
+
+
+async def test_a_handler_that_waits_or_fails_affects_only_its_own_stream():
+    handled, is_waiting, may_continue = [], asyncio.Event(), asyncio.Event()
+
+    def handle(kind, _data):
+        handled.append(kind)
+        if kind == 2:
+            raise KeyError(kind)
+        is_waiting.set()
+        return may_continue.wait
+
+    async with served(echo) as transport:
+        services = await transport.services(2)
+        stream, other = services.open(), services.open()
+        dispatching = asyncio.ensure_future(stream.dispatch(handle))
+        stream.send(0, b"")
+        stream.send(1, b"")
+        await is_waiting.wait()
+        other.send(0, b"meanwhile")
+        assert await other.receive() == (0, b"meanwhile")
+        assert handled == [0]
+        may_continue.set()
+        stream.send(2, b"")
+        with pytest.raises(KeyError):
+            await dispatching
+        assert handled == [0, 1, 2]
+        other.send(0, b"afterwards")
+        assert await other.receive() == (0, b"afterwards")

@@ -264,26 +264,28 @@ class Dispatcher:
 
     def _send_leases(self, leaders: Iterable[QueueLeader]) -> None:
         """Sends the new leases of these queues, and arranges their next turns."""
-        now = self.local.store.stamp()
         for leader in leaders:
             leader.sync_from_state()
             if leader.scheduler.is_caught_up or leader.planner.awaits_credit:
-                self._timers.schedule(leader, now, self._request_turn)
+                if leader.may_have_due_times:
+                    self._timers.schedule(leader, self.local.store.stamp(), self._request_turn)
             elif not leader.settlements.acks.linger.pending:
                 self._requests.pending[leader.queue.number] = None
 
     # --- appends ---------------------------------------------------------------------------------
 
-    def grant_appended(self, append: Append) -> Iterable[int]:
-        """Yields the leases to attach to an Append that is about to become the next log entry, and
+    def grant_appended(self, append: Append) -> list[int]:
+        """Returns the leases to attach to an Append that is about to become the next log entry, and
         sets its `grant_terms`."""
         append.grant_terms = ()
         if not self._leaders.busy:
-            return
+            return []
         self._propose_lingering()
         index = self.local.group.last_index + 1
+        grants = []
         for leader in self._leaders.busy.values():
-            yield from leader.grant_appended(append, index=index)
+            grants += leader.grant_appended(append, index=index)
+        return grants
 
     def _propose_lingering(self) -> None:
         if self._requests.lingering and self._in_flight is None and not self._end_if_deposed():
@@ -296,7 +298,7 @@ class Dispatcher:
         return (
             not (self.has_ended or leaders.rejecting)
             and self.term == self.local.store.leader_term
-            and leaders.catalog_version == self._node.catalog_version()
+            and leaders.catalog_version == self._node.catalog.alterations
             and leaders.is_complete
         )
 

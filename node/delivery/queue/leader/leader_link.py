@@ -4,8 +4,8 @@ A link connects the node that serves the consumer to a node that leads some of i
 these are the same node, the session calls the link directly.
 
 A link either *attaches* one consumer to partitions, or *watches* their supply reports for all
-consumers of its node. Requests are handled at once. Deliveries are built only when the stream asks
-for the next response, so a slow link holds lease ids instead of records.
+consumers of its node. Requests are handled at once. Deliveries are built only when the stream has
+room, so a slow link holds lease ids instead of records.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any
 
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.pump import Pump, Wait, wait_for
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.budget import BYTES_PER_US, SLICE_US
@@ -38,6 +39,7 @@ from node.v1 import consume_pb2 as pb
 
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
+HandleResponse = Callable[[pb.ConsumeLinkResponse], Wait | None]
 
 _BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
 # The next batch is not read in the iterations that encode and write a large one.
@@ -47,7 +49,7 @@ _PACED_RECORD_BYTES = 256 << 10
 
 
 class LeaderLink:
-    """Implements LinkStream (node_link.py): `write` takes requests, and iteration yields responses.
+    """Implements LinkStream (node_link.py): `send` takes requests, and `dispatch` responds.
 
     `find` takes a group id and a subscription id, and raises NotLeader or RequestRefused.
     """
@@ -62,15 +64,13 @@ class LeaderLink:
         self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._responses: deque[pb.ConsumeLinkResponse] = deque()
-        self._woken = asyncio.Event()
-        self._burst_messages = 0
+        self._pump = Pump()
+        self._loop = asyncio.get_running_loop()
+        self._is_output_due = False
         self._pending_acks = 0
         self._was_renewed = False  # The last acknowledgement got its next lease without an entry.
 
-    async def write(self, request: pb.ConsumeLinkRequest) -> None:
-        self.handle(request)
-
-    def handle(self, request: pb.ConsumeLinkRequest) -> None:
+    def send(self, request: pb.ConsumeLinkRequest) -> None:
         """Handles a request. Raises RequestRefused unless the first one is `open`."""
         kind = request.WhichOneof("request")
         if self._consumer is None:
@@ -120,39 +120,9 @@ class LeaderLink:
         for partition in list(self._watches):
             self._unwatch(partition)
 
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> pb.ConsumeLinkResponse:
-        """Serves the partitions in turn, one message each. The iteration never ends."""
-        self._burst_messages += 1
-        if self._burst_messages > _BURST_MESSAGES_MAX:
-            self._burst_messages = 1
-            await asyncio.sleep(0)
-        while True:
-            if self._responses:
-                return self._responses.popleft()
-            if self._reports:
-                partition = next(iter(self._reports))
-                report = pb.ConsumeLinkResponse(supply=self._reports.pop(partition))
-                report.supply.partition = partition
-                return report
-            if self._changed:
-                consumer = next(iter(self._changed))
-                del self._changed[consumer]
-                response = await self._next_response(consumer)
-                if response is not None:
-                    if consumer.has_output:
-                        self._changed[consumer] = None
-                    return response
-            else:
-                self._burst_messages = 1
-                self._woken.clear()
-                await self._woken.wait()
-                if self._pending_acks and not (self._responses or self._was_renewed):
-                    # The result of an entry follows its leases by one iteration of the loop. If it
-                    # is sent first, both can reach the consumer in one message.
-                    await asyncio.sleep(0)
+    async def dispatch(self, handle: HandleResponse) -> None:
+        """Passes each response to `handle`, until it is cancelled."""
+        await self._pump.run(partial(self._write_some, handle))
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -164,7 +134,7 @@ class LeaderLink:
             self._reject(request.partition, error)
             return
         consumer = AttachedConsumer(opened, request, self._mark_changed, leader.wake)
-        self._attached[request.partition] = AttachedPartition(leader, consumer)
+        self._attached[request.partition] = AttachedPartition(leader, consumer, self._repair)
         leader.attach(consumer)
         if consumer.is_shared:
             self._report_presence(request.partition, request.presence)
@@ -249,11 +219,16 @@ class LeaderLink:
 
     def _respond(self, **response: Any) -> None:
         self._responses.append(pb.ConsumeLinkResponse(**response))
-        self._woken.set()
+        self._write_soon()
 
     def _respond_to_ack(self, partition: int, number: int, outcomes: bytes) -> None:
-        result = pb.LinkAckResult(partition=partition, number=number, outcomes=outcomes)
-        self._respond(ack_result=result)
+        response = pb.ConsumeLinkResponse()
+        result = response.ack_result
+        result.partition = partition
+        result.number = number
+        result.outcomes = outcomes
+        self._responses.append(response)
+        self._pump.advance()  # It then shares a frame with the deliveries of its entry.
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
@@ -265,13 +240,45 @@ class LeaderLink:
             self._reject(partition, report)
         else:
             self._reports[partition] = report
-            self._woken.set()
+            self._write_soon()
 
     def _mark_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
-        self._woken.set()
+        self._write_soon()
 
-    async def _next_response(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
+    def _write_soon(self) -> None:
+        """Writes in a later iteration of the loop, when the caller has finished its changes."""
+        if self._is_output_due:
+            return
+        self._is_output_due = True
+        if self._pending_acks and not (self._responses or self._was_renewed):
+            # The result of an entry follows its leases by one iteration of the loop. If it is sent
+            # first, both can reach the consumer in one message.
+            self._loop.call_soon(self._loop.call_soon, self._pump.advance)
+        else:
+            self._loop.call_soon(self._pump.advance)
+
+    def _write_some(self, handle: HandleResponse) -> Wait | None:
+        """Serves the partitions in turn, one message each."""
+        self._is_output_due = False
+        for _ in range(_BURST_MESSAGES_MAX):
+            if self._responses:
+                wait = handle(self._responses.popleft())
+            elif self._reports:
+                partition = next(iter(self._reports))
+                report = pb.ConsumeLinkResponse(supply=self._reports.pop(partition))
+                report.supply.partition = partition
+                wait = handle(report)
+            elif self._changed:
+                wait = self._write_next(next(iter(self._changed)), handle)
+            else:
+                return None
+            if wait is not None:
+                return wait
+        return partial(asyncio.sleep, 0)
+
+    def _write_next(self, consumer: AttachedConsumer, handle: HandleResponse) -> Wait | None:
+        del self._changed[consumer]
         partition = consumer.partition
         attached = self._attached.get(partition)
         if attached is None or attached.consumer is not consumer:
@@ -279,17 +286,19 @@ class LeaderLink:
         if consumer.detached is not None:
             self._detach(partition)
             detached = pb.Detached(partition=partition, error=consumer.detached.error)
-            return pb.ConsumeLinkResponse(detached=detached)
+            return handle(pb.ConsumeLinkResponse(detached=detached))
         if consumer.skipped:
             skipped = record_skipped(consumer.limits, partition, consumer.skipped.popleft())
-            return pb.ConsumeLinkResponse(record_skipped=skipped)
-        while consumer.unsent:
-            if (response := await attached.next_response(self._repair)) is not None:
-                consumer.pace.sent_at = asyncio.get_running_loop().time()
-                return response
-        # The state counts the deliveries above, so it must follow them.
-        state = consumer.next_state()
-        return None if state is None else pb.ConsumeLinkResponse(state=state)
+            wait = handle(pb.ConsumeLinkResponse(record_skipped=skipped))
+        elif consumer.unsent:
+            wait = attached.deliver(consumer.next_lease(), handle)
+        elif (state := consumer.next_state()) is not None:  # It counts the deliveries above.
+            wait = handle(pb.ConsumeLinkResponse(state=state))
+        else:
+            return None
+        if consumer.has_output:
+            self._changed[consumer] = None
+        return wait
 
 
 @dataclass(slots=True, eq=False)
@@ -298,39 +307,49 @@ class AttachedPartition:
 
     leader: QueueLeader
     consumer: AttachedConsumer
-    _pauses_due: int = 0  # iterations of the event loop to skip before the next batch
+    repair: Repair
 
-    async def next_response(self, repair: Repair) -> pb.ConsumeLinkResponse | None:
+    def deliver(
+        self, lease_id: int, handle: HandleResponse, *, has_budget: bool = False
+    ) -> Wait | None:
+        """Sends a lease, unless it was settled or lost meanwhile. The result may be what completes
+        the sending."""
+        if (lease := self.leader.queue.leases.get(lease_id)) is None:
+            return None
+        budget = self.leader.reader.budget
+        slice_end_us = budget.spent_us + SLICE_US
+        try:
+            stored = self.leader.reader.lookup(lease.base_offset + first_bit(lease.bits))
+            if stored is None:
+                return None  # trimmed
+            size = row_bytes(stored)
+            if size >= _PACED_RECORD_BYTES * stored.record_count and not has_budget:
+                return partial(self._deliver_paced, lease_id, handle, size)
+            response = self._delivery(lease_id, lease, stored)
+        except (CorruptEntry, CorruptRow) as error:
+            return partial(self._deliver_repaired, lease_id, handle, error)
+        self.consumer.pace.sent_at = asyncio.get_running_loop().time()
+        if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
+            return partial(_hand_over_slowly, response, handle)
+        return handle(response)
+
+    async def next_response(self) -> pb.ConsumeLinkResponse | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
-        consumer = self.consumer
-        lease_id = consumer.next_lease()
-        while self._pauses_due:
-            self._pauses_due -= 1
-            await asyncio.sleep(0)
-        has_budget = False
-        while (lease := self.leader.queue.leases.get(lease_id)) is not None:
-            budget = self.leader.reader.budget
-            slice_end_us = budget.spent_us + SLICE_US
-            try:
-                stored = self.leader.reader.lookup(lease.base_offset + first_bit(lease.bits))
-                if stored is None:
-                    return None  # trimmed
-                size = row_bytes(stored)
-                if size >= _PACED_RECORD_BYTES * stored.record_count and not has_budget:
-                    await budget.reserve(size // BYTES_PER_US)
-                    has_budget = True
-                    continue  # The lease may have ended meanwhile.
-                delivery = self._delivery(lease_id, lease, stored)
-            except (CorruptEntry, CorruptRow) as error:
-                if await repair(self.leader.local, error):
-                    continue
-                consumer.detach(refused_of(error))
-                return None
-            if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
-                self._pauses_due = _SENDING_ITERATIONS
-                await asyncio.sleep(0)
-            return delivery
-        return None
+        responses: list[pb.ConsumeLinkResponse] = []
+        await wait_for(self.deliver(self.consumer.next_lease(), responses.append))
+        return responses[0] if responses else None
+
+    async def _deliver_paced(self, lease_id: int, handle: HandleResponse, size: int) -> None:
+        await self.leader.reader.budget.reserve(size // BYTES_PER_US)
+        await wait_for(self.deliver(lease_id, handle, has_budget=True))
+
+    async def _deliver_repaired(
+        self, lease_id: int, handle: HandleResponse, error: StorageError
+    ) -> None:
+        if await self.repair(self.leader.local, error):
+            await wait_for(self.deliver(lease_id, handle))
+        else:
+            self.consumer.detach(refused_of(error))
 
     def _delivery(self, lease_id: int, lease: Lease, stored: RecordRow) -> pb.ConsumeLinkResponse:
         consumer = self.consumer
@@ -364,3 +383,10 @@ class AttachedPartition:
                 first_delivered_at_ms=history.first_delivered_at_ms,
             )
         return response
+
+
+async def _hand_over_slowly(response: pb.ConsumeLinkResponse, handle: HandleResponse) -> None:
+    await asyncio.sleep(0)
+    await wait_for(handle(response))
+    for _ in range(_SENDING_ITERATIONS):
+        await asyncio.sleep(0)

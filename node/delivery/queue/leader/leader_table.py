@@ -58,7 +58,7 @@ class LeaderTable:
         self.has_ended = False
         self.ticks = TickRequests(self.node.tick_due, self.local.group_id)
         self._settings: dict[int, QueueSettings] = {}  # as of `catalog_version`
-        self.catalog_version = self.node.catalog_version()
+        self.catalog_version = self.node.catalog.alterations
         self._synced_changes = -1  # the state machine's count of added and removed queues
         self._complete_changes = -1  # that count when no leader was missing
         self._polled_state = (0, 0)  # the applied index and the alarms when the polls began
@@ -138,7 +138,7 @@ class LeaderTable:
 
     def follow_settings(self) -> None:
         """Gives a turn to each queue whose settings have changed, even if it is idle."""
-        version = self.node.catalog_version()
+        version = self.node.catalog.alterations
         if self.catalog_version != version:
             self.catalog_version = version
             for number, leader in self.by_number.items():

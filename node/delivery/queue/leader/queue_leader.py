@@ -11,7 +11,7 @@ leader therefore continues where its predecessor stopped, and a failed grant nee
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -47,6 +47,7 @@ from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Stamp
 from node.partition.queues.queue import Queue
 from node.partition.queues.turn import QueueTurn
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
@@ -61,7 +62,7 @@ class DispatcherContext(NamedTuple):
     """Holds what all dispatchers of a node share."""
 
     settings_of: SettingsOf
-    catalog_version: Callable[[], int]
+    catalog: TopicCatalog
     random: RandomSource
     order: GrowthOrder
     on_dead_letters: Callable[[QueueLeader], None]  # A queue has some to move.
@@ -279,8 +280,10 @@ class QueueLeader:
 
     def sync_from_state(self) -> None:
         """Processes what has been applied since the last call."""
-        row_ids = self.reserves.collect(range(self._synced_below, self.queue.next_id))
-        self._synced_below = self.queue.next_id
+        row_ids: Sequence[int] = ()
+        if (next_id := self.queue.ids.next) != self._synced_below:
+            row_ids = self.reserves.collect(range(self._synced_below, next_id))
+            self._synced_below = next_id
         self.consumers.sync_from_state(self.reader.store.machine.applied_index)
         if row_ids:
             self._process_new_rows(row_ids)
@@ -324,6 +327,12 @@ class QueueLeader:
         self.sessions.wake_standbys()
         self.activity.observe()
         return self.planner.advance(elapsed_ms) and not self.is_unused
+
+    @property
+    def may_have_due_times(self) -> bool:
+        """False if nothing can become due, which is much cheaper to tell than `next_due_ms`."""
+        has_records = self.queue.waiting or self.scheduler.requeue_grace.records
+        return bool(has_records) or self.lease_expiry.next_ms is not None
 
     def next_due_ms(self, now: Stamp) -> int | None:
         """Returns the time until the next record is due or expires, or the next lease ends."""

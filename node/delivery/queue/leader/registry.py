@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -42,7 +42,6 @@ from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.read_only import read_only_refusal, require_writable, stored_id
 from node.store.replica.local import LocalReplica
-from node.v1 import consume_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +72,7 @@ class DispatcherRegistry:
         self.timeouts = ConsumerTimeouts()
         self._context = DispatcherContext(
             settings_of,
-            lambda: router.catalog.alterations,
+            router.catalog,
             random,
             self.growth_order,
             on_dead_letters,
@@ -196,19 +195,13 @@ class DispatcherRegistry:
         """Returns a new link for the node that serves a consumer."""
         return LeaderLink(self.queue_leader, self._router.repair, self._tasks)
 
-    async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: PeerCall) -> None:
+    async def serve(self, _requests: object, call: PeerCall) -> None:
         """Serves a link that another node has opened."""
         link = self.link()
-
-        async def write_all() -> None:
-            async for response in link:
-                await call.write(response)
-
         async with TaskGroup("consumer-link") as tasks:
-            writer = tasks.start(write_all(), name="writer")
+            writer = tasks.start(link.dispatch(call.send), name="writer")
             try:
-                async for request in requests:
-                    await link.write(request)
+                await call.dispatch(link.send)
             finally:
                 link.cancel()
                 writer.cancel()

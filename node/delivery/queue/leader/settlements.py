@@ -112,6 +112,8 @@ class QueueSettlements(LeaderPart):
         earlier one of some of its records. Such calls go into separate turns.
         """
         waiting = self._waiting
+        if len(waiting) <= 1:
+            return len(waiting)
         count = 0
         settlements = 0
         has_whole_leases = any(call.has_whole_leases for call in waiting)

@@ -220,14 +220,14 @@ class BacklogIndex:
     def _find_changes(self) -> None:
         """Notes the rows that were created, changed or removed."""
         queue = self._queue
-        for row_id in range(self._next_id, queue.next_id):
+        for row_id in range(self._next_id, queue.ids.next):
             if row_id in queue.waiting:
                 self._changed[row_id] = None
             elif self.key_order is not None:
                 self.key_order.new_leases.append(row_id)
             elif self.groups is not None:
                 self.groups.track_held(row_id)
-        self._next_id = queue.next_id
+        self._next_id = queue.ids.next
         if tracked := self._tracked:
             for row_id in self._changes.take(tracked):
                 # Rows are never changed in place.

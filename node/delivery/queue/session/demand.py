@@ -186,6 +186,8 @@ class DemandPool:
         It moves if another partition is more urgent or has waited too long, or if the `held`
         records are more than this partition's share of the `window`.
         """
+        if not self._supplies:
+            return True
         own = self._supplies.get(partition)
         rivals = [one for one in self._supplies.values() if one is not own and one.is_for(waiter)]
         if own is None:

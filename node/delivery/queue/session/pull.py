@@ -464,7 +464,7 @@ class PullService:
                 await _await_grants(consumer)
             else:
                 await _obtain_leases(leader, consumer, request, is_repeat=is_repeat)
-            attached = AttachedPartition(leader, consumer)
+            attached = AttachedPartition(leader, consumer, self.router.repair)
             await self._take_deliveries(attached, answer, has_receipts=not request.omits_receipts)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
@@ -506,7 +506,7 @@ class PullService:
         consumer = attached.consumer
         bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
-            if (response := await attached.next_response(self.router.repair)) is None:
+            if (response := await attached.next_response()) is None:
                 continue
             delivery = response.delivery
             if has_receipts:

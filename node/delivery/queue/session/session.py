@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable
 from enum import Enum, auto
 
 from cluster.api import Leadership
+from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
 from node.base.rpc.call import Deadline
@@ -35,6 +36,7 @@ from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlement_sender import SettlementSender
 from node.delivery.queue.session.window import CreditWindow
 from node.v1 import consume_pb2 as own
+from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 _SILENT_RETRIES_MAX = 25
@@ -126,6 +128,8 @@ class ConsumeSession(ConsumerSession):
         self.is_recalled = False  # see ConsumerState.recalls_ahead; the owner resets it
         # This is called when a leader has reported on the session, or has been lost.
         self.on_change: Callable[[], None] = lambda: None
+        # The owner of a shared session takes the deliveries itself.
+        self.deliver: Callable[[wire.Delivery], Wait | None] = stream.send_delivery
 
     def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         tasks.start(self._read_requests(requests), name="read")
@@ -342,22 +346,21 @@ class ConsumeSession(ConsumerSession):
         self._start_attaching(served, _ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
         self.on_change()
 
-    async def _handle_response(self, link: NodeLink, response: own.ConsumeLinkResponse) -> None:
+    def _handle_response(self, link: NodeLink, response: own.ConsumeLinkResponse) -> Wait | None:
         kind = response.WhichOneof("response")
         if kind is None:
-            return
+            return None
         event = getattr(response, kind)
         served = self._partitions[event.partition]
         if served.leadership is None or served.leadership[0] != link.node_id:
-            return  # It comes from a former leader.
+            return None  # It comes from a former leader.
         if not served.is_answered:
             served.is_answered = True
             self._answered.set()
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
-                self._stream.send_delivery(event)
-                await self._stream.until_deliveries_drain()
+                return self.deliver(event)
             case "state":
                 if served.is_error_reported:
                     served.is_error_reported = False
@@ -375,6 +378,7 @@ class ConsumeSession(ConsumerSession):
                 self._stream.send(record_skipped=event)
             case "detached":
                 self._detached(served, RequestRefused.from_error(event.error))
+        return None
 
     def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
         """Ends the stream or attaches again, depending on why a leader has dropped the consumer."""

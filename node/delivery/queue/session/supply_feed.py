@@ -174,7 +174,7 @@ class _SupplyFeed:
             link.send(open=pb.OpenConsumer(subscription_id=self.subscription_id))
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
-    async def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
+    def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
         if response.HasField("detached"):
             self._stop_watching(link, response.detached.partition)
         elif response.HasField("supply") and self._leads(link, response.supply.partition):
