@@ -15,7 +15,13 @@ from uuid import uuid4
 
 from bench.cluster import ClusterFailed, MeasuredCluster
 from bench.compare.driver import NODES
-from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids, start_rabbitmq_nodes
+from bench.compare.rabbitmq_cluster import (
+    check_rabbitmq_value,
+    rabbitmq_cluster,
+    rabbitmq_data_dirs,
+    rabbitmq_pids,
+    start_rabbitmq_nodes,
+)
 from bench.health import whole
 from bench.queue_load import Connect, connector
 from bench.usage import CpuMeter, peak_rss_mb
@@ -47,6 +53,9 @@ class AmqpNodes(Protocol):
     @property
     def urls(self) -> list[str]: ...
 
+    @property
+    def data_dirs(self) -> list[str]: ...
+
     async def leader_url(self, queue: str) -> str:
         """Returns the URL of the node that leads a queue that was declared at the first."""
 
@@ -54,6 +63,9 @@ class AmqpNodes(Protocol):
 
     async def restart(self, url: str) -> None:
         """Returns when the node serves again."""
+
+    async def recovered(self, queue: str) -> None:
+        """Waits until the restarted former leader of a queue has recovered its replica."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +84,10 @@ class RabbitmqAmqpNodes:
     def urls(self) -> list[str]:
         return [f"amqp://guest:guest@127.0.0.1:{self.port + n}/" for n in range(NODES)]
 
+    @property
+    def data_dirs(self) -> list[str]:
+        return rabbitmq_data_dirs(self.folder)
+
     async def leader_url(self, queue: str) -> str:
         return self.urls[0]  # The declaration asks for a leader on the client's node.
 
@@ -83,6 +99,11 @@ class RabbitmqAmqpNodes:
         await start_rabbitmq_nodes(
             self.installation, self.folder, indexes, self.restarted, mqtt=False
         )
+
+    async def recovered(self, queue: str) -> None:
+        # A replica answers no query while it replays its log.
+        query = f"ra:local_query({{'%2F_{queue}', node()}}, fun erlang:is_tuple/1, infinity)"
+        await check_rabbitmq_value(self.installation, self.folder, f"element(1, {query})", "ok")
 
 
 @asynccontextmanager
@@ -105,6 +126,10 @@ class QuorumqAmqpNodes:
     def urls(self) -> list[str]:
         return list(self.cluster.amqp_urls.values())
 
+    @property
+    def data_dirs(self) -> list[str]:
+        return list(self.cluster.data_dirs.values())
+
     async def leader_url(self, queue: str) -> str:
         async with await self.cluster.access.connect(self.cluster.servers) as client:
             await whole(client, queue)
@@ -117,6 +142,10 @@ class QuorumqAmqpNodes:
     async def restart(self, url: str) -> None:
         await self.cluster.start(self._node_id(url))
         await self.cluster.ready(self._node_id(url))
+
+    async def recovered(self, queue: str) -> None:
+        async with await self.cluster.access.connect(self.cluster.servers) as client:
+            await whole(client, queue)
 
     def _node_id(self, url: str) -> int:
         return list(self.cluster.amqp_urls)[self.urls.index(url)]

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import NoReturn
 
 import click
 import uvloop
 
-from bench.cluster import ClusterFailed
+from bench.cluster import ClusterFailed, checkout_environment
 from bench.compare.amqp_workloads import CONNECTIONS
+from bench.compare.backlog import quorumq_backlog, rabbitmq_backlog
 from bench.compare.brokers import NEEDS_PEER, checkout_name
 from bench.compare.install import (
+    AMQP_PROTOCOL,
+    BACKLOG,
     COMPARISONS,
     KAFKA_PROTOCOL,
     PEERS,
@@ -23,8 +27,9 @@ from bench.compare.install import (
     install,
     require,
 )
+from bench.compare.processes import cancel_on_termination
 from bench.compare.report import PAGE_SECTIONS, with_results
-from bench.compare.results import publish_results, save_run
+from bench.compare.results import publish_results, save_backlog, save_run
 from bench.compare.rounds import ComparisonProgress, Schedule, compare_with, selected_workloads
 from bench.run import measured_commit
 from quorumq import QuorumqError, __version__
@@ -38,7 +43,7 @@ _WORKLOADS = sorted({w.name for peer in COMPARISONS for w in selected_workloads(
 
 
 @click.command(context_settings={"show_default": True})
-@click.argument("peers", nargs=-1, type=click.Choice(COMPARISONS))
+@click.argument("peers", nargs=-1, type=click.Choice((*COMPARISONS, BACKLOG)))
 @click.option(
     "--workload",
     "names",
@@ -59,6 +64,7 @@ _WORKLOADS = sorted({w.name for peer in COMPARISONS for w in selected_workloads(
     help="Length of a measurement.",
 )
 @click.option("--warmup", type=click.FloatRange(0), default=20, help="Length of a warm-up run.")
+@click.option("--messages", type=click.IntRange(10), default=5_000_000, help="Size of `backlog`.")
 @click.option("--checkout", type=_FOLDER, help="Replace the peer with this source tree's nodes.")
 @click.option("--cache", type=_FOLDER, default=".cache/bench", help="Where peers are installed.")
 @click.option("--output", type=_FOLDER, default="results/compare", help="Where results are kept.")
@@ -71,6 +77,7 @@ def compare(
     rounds_max: int | None,
     seconds: float | None,
     warmup: float,
+    messages: int,
     checkout: Path | None,
     cache: Path,
     output: Path,
@@ -88,9 +95,12 @@ def compare(
     every write, and `activemq-protocol` with one ActiveMQ broker and its JMS client.
     `mqtt-protocol` drives quorumq, RabbitMQ with quorum queues and Mosquitto. `mirror-maker`
     copies out of Kafka. `floor` is a replicated, flushed write in Python without Raft or a broker.
+
+    `backlog` runs only when it is named. It fills a queue of quorumq and then one of RabbitMQ with
+    messages of 1 KB, restarts the leader's node and drains the queue.
     """
     for peer in peers:
-        if not selected_workloads(peer, names):
+        if peer != BACKLOG and not selected_workloads(peer, names):
             known = ", ".join(workload.name for workload in selected_workloads(peer, ()))
             raise click.BadParameter(f"{peer} has only {known}", param_hint="--workload")
     peers = peers or tuple(peer for peer in COMPARISONS if selected_workloads(peer, names))
@@ -106,9 +116,14 @@ def compare(
                 require("unshare", "ip")
                 for peer in filter(PEERS.__contains__, peers):
                     install(peer, cache)
+                if BACKLOG in peers:
+                    install(AMQP_PROTOCOL, cache)
                 _restart_isolated()
             rounds_max = max(rounds, rounds_max or 0)
             for peer in peers:
+                if peer == BACKLOG:
+                    uvloop.run(_measure_backlog(cache, output, messages, checkout))
+                    continue
                 default_s = _STEADY_SECONDS if peer in STEADY_COMPARISONS else _SECONDS
                 schedule = Schedule(rounds, rounds_max, seconds or default_s, warmup, checkout)
                 _measure(peer, names, cache, output, schedule)
@@ -169,6 +184,23 @@ def _measure(
         if progress.rows:
             conditions += _peak_memory(peer, progress.peaks_mb)
             save_run(output / f"{peer}.json", conditions, progress.rows)
+
+
+async def _measure_backlog(cache: Path, output: Path, messages: int, checkout: Path | None) -> None:
+    cancel_on_termination()
+    title = checkout_name(checkout) if checkout else PEERS[AMQP_PROTOCOL]
+    conditions = (
+        f"{title} against quorumq {__version__} with the same client on {os.cpu_count()} cores,"
+        f" in one run with {messages:,} messages."
+    )
+    runs = {"quorumq": asdict(await quorumq_backlog(cache, messages, {}))}
+    save_backlog(output, conditions, runs)  # The other run may fail.
+    if checkout:
+        figures = await quorumq_backlog(cache, messages, checkout_environment(checkout))
+        runs[checkout_name(checkout)] = asdict(figures)
+    else:
+        runs["RabbitMQ"] = asdict(await rabbitmq_backlog(cache, messages))
+    save_backlog(output, conditions, runs)
 
 
 def _peak_memory(peer: str, peaks_mb: dict[str, float]) -> str:

@@ -47,6 +47,7 @@ PEERS[STEADY] = replace(PEERS["rabbitmq"], client="PerfTest", client_version="2.
 PEERS[KAFKA_STEADY] = PEERS["kafka"]
 FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
 COMPARISONS = (*PEERS, FLOOR)
+BACKLOG = "backlog"  # This comparison takes long, and runs only when it is named.
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
 ACTIVEMQ_SOURCES = Path(__file__).with_name("activemq")
 

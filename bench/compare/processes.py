@@ -15,7 +15,7 @@ from time import monotonic
 
 from bench.cluster import ClusterFailed
 
-_START_TIMEOUT_S = 180
+_START_TIMEOUT_S = 600  # A node may have to replay the log of a large backlog.
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,14 @@ class PeerProcess:
             if has_exited or monotonic() > deadline:
                 raise ClusterFailed(f"{self.log.stem} did not report {text!r}: {output[-2000:]}")
             await asyncio.sleep(0.2)
+
+
+def cancel_on_termination() -> None:
+    """Lets SIGTERM and SIGHUP cancel the current task, which stops the nodes that it started."""
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
 
 
 def unused_ports(count: int) -> list[int]:

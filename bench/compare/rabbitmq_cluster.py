@@ -72,6 +72,10 @@ def rabbitmq_pids(folder: Path) -> dict[int, int]:
     return {i: int((folder / f"node-{i}" / "pid").read_text()) for i in range(NODES)}
 
 
+def rabbitmq_data_dirs(folder: Path) -> list[str]:
+    return [str(folder / f"node-{i}" / "data") for i in range(NODES)]
+
+
 def _configure(folder: Path, index: int, mqtt: bool) -> dict[str, str]:
     """Writes a node's configuration file and returns its environment."""
     lines = [

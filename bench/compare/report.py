@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import comb
 from statistics import median
@@ -11,8 +11,19 @@ from bench.compare.steady_traffic import SteadyFigures
 
 PLOT_FILE = "comparison.svg"
 LATENCY_PLOT_FILE = "latency.svg"
-PAGE_SECTIONS = ("steady", "comparison")
+PAGE_SECTIONS = ("steady", "backlog", "comparison")
 _CONFIDENCE = 0.9
+_BACKLOG_TITLES = {
+    "fill_s": "Fill, s",
+    "failover_s": "First delivery after the kill, s",
+    "restart_s": "Recovery of the killed node, s",
+    "drain_s": "Drain, s",
+    "cpu_s": "CPU time of all nodes, s",
+    "peak_rss_mb": "Peak RSS of a node, MB",
+    "peak_disk_mb": "Peak disk use of a node, MB",
+    "drained_disk_mb": "Disk use at the end of the drain, MB",
+    "others_cpu_percent": "Unrelated load, % of a core",
+}
 
 
 @dataclass(frozen=True)
@@ -94,6 +105,14 @@ def steady_markdown(
         table.append(["", row.peer, *_steady_cells(row.their_steady, row.their_cpu_us)])
     lines = [f"![Latency against offered load]({LATENCY_PLOT_FILE})", ""] if has_plot else []
     return "\n".join([*lines, *_table(table), "", *(f"- {line}" for line in conditions), ""])
+
+
+def backlog_markdown(runs: Mapping[str, Mapping[str, float]], conditions: str) -> str:
+    """Returns a table with a column for each broker's BacklogFigures."""
+    table = [["Measurement", *runs]]
+    for name, title in _BACKLOG_TITLES.items():
+        table.append([title, *(_rounded(figures[name]) for figures in runs.values())])
+    return "\n".join([*_table(table), "", f"- {conditions}", ""])
 
 
 def with_results(page: str, results: str, section: str = "comparison") -> str:

@@ -7,12 +7,13 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
 
-from bench.compare.install import COMPARISONS, STEADY_COMPARISONS
+from bench.compare.install import BACKLOG, COMPARISONS, STEADY_COMPARISONS
 from bench.compare.plot import latency_svg, svg
 from bench.compare.report import (
     LATENCY_PLOT_FILE,
     PLOT_FILE,
     ComparisonRow,
+    backlog_markdown,
     markdown,
     steady_markdown,
     with_results,
@@ -32,15 +33,39 @@ def save_run(path: Path, conditions: str, rows: list[ComparisonRow]) -> None:
     path.write_text(json.dumps(run, indent=2) + "\n")
 
 
+def save_backlog(output: Path, conditions: str, runs: dict[str, dict[str, float]]) -> None:
+    saved = {"conditions": conditions, "runs": runs}
+    _write(output, {f"{BACKLOG}.json": json.dumps(saved, indent=2) + "\n"})
+
+
 def publish_results(output: Path, page: Path | None) -> str:
     """Reports the latest saved run of every peer, so that peers can be measured separately.
 
     Returns the report. Unlike the page, it includes the targets.
     """
+    reports = _publish_rounds(output, page), _publish_backlog(output, page)
+    if not any(reports):
+        raise FileNotFoundError(f"{output} contains no results")
+    report = "\n".join(filter(None, reports))
+    _write(output, {"comparison.md": report})
+    return report
+
+
+def _publish_backlog(output: Path, page: Path | None) -> str:
+    path = output / f"{BACKLOG}.json"
+    if not path.exists():
+        return ""
+    table = backlog_markdown(**json.loads(path.read_text()))
+    if page:
+        _update_page(page, BACKLOG, table, {})
+    return table
+
+
+def _publish_rounds(output: Path, page: Path | None) -> str:
     steady, steady_conditions = _load(output, STEADY_COMPARISONS)
     others, conditions = _load(output, (c for c in COMPARISONS if c not in STEADY_COMPARISONS))
     if not steady and not others:
-        raise FileNotFoundError(f"{output} contains no results")
+        return ""
     report = markdown(steady + others, conditions)
     _write(output, {PLOT_FILE: svg(steady + others)})
     if steady:
@@ -54,7 +79,6 @@ def publish_results(output: Path, page: Path | None) -> str:
     if others and page:
         table = markdown(others, conditions, has_targets=False)
         _update_page(page, "comparison", table, {PLOT_FILE: svg(others)})
-    _write(output, {"comparison.md": report})
     return report
 
 

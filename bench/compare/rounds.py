@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -33,6 +32,7 @@ from bench.compare.install import (
     STEADY,
 )
 from bench.compare.mqtt_workloads import mqtt_workloads
+from bench.compare.processes import cancel_on_termination
 from bench.compare.redis_workloads import redis_workloads
 from bench.compare.report import ComparisonRow
 from bench.compare.steady_traffic import SteadyFigures
@@ -95,10 +95,7 @@ async def compare_with(
 ) -> None:
     """Measures the named workloads of an installed peer, or all of them. A run of all also records
     the peak memory, for the drivers that know it."""
-    task = asyncio.current_task()
-    assert task is not None
-    for number in (signal.SIGTERM, signal.SIGHUP):  # Cancellation stops the nodes.
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    cancel_on_termination()
     has_peaks = not names and peer in (KAFKA_PROTOCOL, AMQP_PROTOCOL, ACTIVEMQ_PROTOCOL)
     async with compared_drivers(peer, cache, schedule.checkout) as drivers:
         for workload in selected_workloads(peer, names):

@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from dataclasses import asdict
 
 import pytest
 
+from bench.compare.backlog import quorumq_backlog
+from bench.compare.install import build_amqp_client
+from bench.compare.results import publish_results, save_backlog
 from bench.counts.command import OPERATIONS
 from bench.targets import SCENARIOS
 from bench.worst_input.command import MODULES
@@ -31,6 +35,17 @@ async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str
         assert line["loop_gap_max_ms"] > 0
         machine = line["machine"]
         assert all(machine[figure] > 0 for figure in ("echo_p50_ms", "echo_per_s", "flush_p50_ms"))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+async def test_a_backlog_is_filled_restarted_drained_and_reported(tmp_path) -> None:
+    build_amqp_client(tmp_path)
+    figures = asdict(await quorumq_backlog(tmp_path, 2_345, {}))
+    save_backlog(tmp_path, "", {"quorumq": figures})
+    assert f"| {figures['peak_rss_mb']:,.0f} |" in publish_results(tmp_path, None)
+    del figures["others_cpu_percent"]
+    assert min(figures.values()) > 0
 
 
 async def _bench(*arguments: str) -> str:

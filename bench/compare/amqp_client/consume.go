@@ -29,7 +29,7 @@ func newTally(total int) *tally {
 }
 
 func (t *tally) add(body []byte) {
-	if len(body) != bodyBytes {
+	if len(body) != *size {
 		fail("a body has %d bytes", len(body))
 	}
 	number := binary.BigEndian.Uint64(body)
@@ -64,8 +64,8 @@ func (t *tally) wait() result {
 	}
 }
 
-// startWorkers gives each worker a connection, a channel and a consumer that acknowledges every
-// message individually. The function that it returns closes them.
+// startWorkers gives each worker a connection, a channel and a consumer. The function that it
+// returns closes them.
 func startWorkers(received *tally) (stop func()) {
 	connections := make([]*amqp.Connection, *workers)
 	channels := make([]*amqp.Channel, *workers)
@@ -78,7 +78,10 @@ func startWorkers(received *tally) (stop func()) {
 		check(err)
 		go func() {
 			for delivery := range deliveries {
-				check(delivery.Ack(false))
+				number := int(delivery.DeliveryTag)
+				if number%*batch == 0 || number == len(received.seen) {
+					check(delivery.Ack(*batch > 1))
+				}
 				received.add(delivery.Body)
 			}
 		}()

@@ -21,3 +21,14 @@ func get(channel *amqp.Channel) result {
 	expect(channel, *queue, 0, 0)
 	return received.wait()
 }
+
+// peek takes one message and returns it to the queue.
+func peek(channel *amqp.Channel) result {
+	delivery, found, err := channel.Get(*queue, false)
+	check(err)
+	if !found {
+		fail("basic.get found no message")
+	}
+	check(delivery.Reject(true))
+	return result{Messages: 1}
+}

@@ -27,6 +27,9 @@ var (
 	window   = flag.Int("window", 1, "publish: maximum number of unconfirmed messages")
 	workers  = flag.Int("workers", 1, "consume, hold: number of connections")
 	prefetch = flag.Int("prefetch", 1, "consume, hold: prefetch count of each consumer")
+	size     = flag.Int("bytes", 100, "size of a body, at least 8")
+	varied   = flag.Bool("varied", false, "publish: give each message its own body, priority and TTL")
+	batch    = flag.Int("batch", 1, "consume with one worker: messages per acknowledgement")
 	limited  = flag.Bool("limited", false, "declare: set a delivery limit and a message TTL")
 )
 
@@ -43,6 +46,8 @@ var commands = map[string]func(*amqp.Channel) result{
 	"publish": publish,
 	"consume": consume,
 	"get":     get,
+	"peek":    peek,
+	"count":   countReady,
 	"hold":    hold,
 	"delete":  remove,
 
@@ -108,6 +113,12 @@ func remove(channel *amqp.Channel) result {
 	_, err := channel.QueueDelete(*queue, false, false, false)
 	check(err)
 	return result{}
+}
+
+func countReady(channel *amqp.Channel) result {
+	state, err := channel.QueueDeclarePassive(*queue, true, false, false, false, nil)
+	check(err)
+	return result{Messages: state.Messages}
 }
 
 // expect waits until the broker reports exactly these counts for the queue.

@@ -3,13 +3,13 @@ package main
 import (
 	"crypto/rand"
 	"encoding/binary"
+	mathrand "math/rand"
 	"slices"
+	"strconv"
 	"time"
 
 	amqp "github.com/rabbitmq/amqp091-go"
 )
-
-const bodyBytes = 100
 
 // publish fills an empty queue, and checks that it then holds every confirmed message.
 func publish(channel *amqp.Channel) result {
@@ -24,15 +24,29 @@ func send(channel *amqp.Channel, exchange string, count int, duration time.Durat
 	confirms := channel.NotifyPublish(make(chan amqp.Confirmation, *window))
 	transmit := func(body []byte) {
 		message := amqp.Publishing{DeliveryMode: amqp.Persistent, Body: body}
+		if *varied {
+			vary(&message)
+		}
 		check(channel.Publish(exchange, *queue, false, false, message))
 	}
 	return pipeline(transmit, func() bool { return (<-confirms).Ack }, count, duration)
 }
 
+// vary makes one message in 50 urgent. It draws a TTL of one to two days, and the part of the body
+// after its number.
+func vary(message *amqp.Publishing) {
+	day := (24 * time.Hour).Milliseconds()
+	if mathrand.Intn(50) == 0 {
+		message.Priority = 9
+	}
+	message.Expiration = strconv.FormatInt(day+mathrand.Int63n(day), 10)
+	rand.Read(message.Body[8:])
+}
+
 // pipeline transmits numbered bodies until it has reached both the count and the duration.
 // isConfirmed awaits the oldest outstanding result. The clock stops at the last one.
 func pipeline(transmit func([]byte), isConfirmed func() bool, count int, duration time.Duration) result {
-	body := make([]byte, bodyBytes)
+	body := make([]byte, *size)
 	rand.Read(body)
 	sentAt := make([]time.Duration, *window)
 	var latencies []time.Duration
