@@ -37,6 +37,7 @@ from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.log.produce.overflow import Overflow, overflow_of
+from node.log.produce.proposing import MEMORY_LIMIT
 from node.log.produce.publications import (
     RECORD_OVERHEAD_BYTES,
     Outcome,
@@ -465,7 +466,8 @@ class PartitionBatcher:
         records = shipment.records
         self._node.sending_budget.give(len(shipment.data))
         self._leave_window()
-        if failure.reason == "DISK_FULL" and failure.error.outcome_known:
+        is_full = failure.reason == "DISK_FULL" or failure.error.limit.name == MEMORY_LIMIT
+        if is_full and failure.error.outcome_known:
             self._keep_for_disk(records, failure)
             if self._is_waiting_for_disk:
                 self._wait(asyncio.sleep(_DISK_RETRY_S), self._advance)

@@ -234,6 +234,8 @@ class GroupAppender:
             topic = self._catalog.topic(copy.number)
             if topic is None or not topic.is_shared:
                 continue
+            if copy.append.origin is None and self._node.memory_gate.is_closed:
+                continue
             if copy.append.origin is not None and not self._takes_letters(host, copy):
                 continue
             if shared.is_parked(copy.number):

@@ -15,7 +15,7 @@ from enum import Enum, auto
 
 from cluster.api import RaftRefused
 from node.base.records.batches import divide
-from node.base.rpc.errors import ReadOnly, RequestRefused, refused_of
+from node.base.rpc.errors import THROTTLE_RETRY_MS, ReadOnly, RequestRefused, refused_of
 from node.base.work.steps import Steps, completed
 from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedBatch
 from node.log.produce.send_context import SendContext
@@ -26,6 +26,8 @@ from node.store.replica import codec
 from node.store.replica.instance_group import propose_parked
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import errors_pb2 as pb
+
+MEMORY_LIMIT = "memory_limit"  # the name in `Error.limit` of a `_memory_refusal`
 
 
 class Delay(Enum):
@@ -52,6 +54,8 @@ def propose_batch(
         node.router.refuse_if_full(local, disk_full=node.disk.full, reserve_share=reserve_share)
     except RequestRefused as refused:
         return Delay.PARKED if is_parked else refused.error
+    if batch.leader_term and node.memory_gate.is_closed:
+        return _memory_refusal(node).error
     if node.engine.pressure >= 1.0:
         return Delay.BUSY  # The budgets fill up meanwhile, which slows the producers.
     if batch.append is None and batch.paced_check is None:
@@ -71,6 +75,13 @@ def propose_batch(
         if check.obstacle is not None:
             return check.obstacle
     return _propose_validated(node, local, batch)
+
+
+def _memory_refusal(node: SendContext) -> RequestRefused:
+    """Returns the refusal of a leader at its memory limit. Senders treat it like a full disk."""
+    text = "the partition's leader is at its memory_limit"
+    limit = MEMORY_LIMIT, node.counters.memory_limit_bytes_now
+    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS, limit=limit)
 
 
 def _validate(

@@ -187,7 +187,8 @@ class BatchingPublisher:
 
         - `done` receives the outcomes in a later iteration of the event loop, by `answer_by`.
         - `has_dedup_ids` applies to all records or to none.
-        - `waits_for_disk` retries after DISK_FULL. The partition has no room meanwhile.
+        - `waits_for_disk` retries while the leader's disk or memory is full. The partition has no
+          room meanwhile.
         - `fan_out` marks the copies of a widely routed message, which wait for the `FanOutWindow`.
         - `user` is charged for the memory of the records.
         - `submitter` identifies the records to `withdraw`.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from cluster.interfaces import Engine
 from node.base.counters import NodeCounters
 from node.base.work.steps import Steps
+from node.log.produce.budget import Gate
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.parked import ParkedAppends
@@ -32,3 +33,4 @@ class SendContext:
     has_room: AppendGate  # It returns False where `gate` would refuse, and dead-letters nothing.
     parked: ParkedAppends
     pace: Pace
+    memory_gate: Gate = field(default_factory=Gate)  # closed while the node is at its memory limit

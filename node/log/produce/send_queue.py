@@ -20,7 +20,7 @@ from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused, of_reply, reason_of
 from node.log.produce.batch import BatchParts, ProducedBatch, State
 from node.log.produce.budget import Budget
-from node.log.produce.proposing import Delay, propose_batch
+from node.log.produce.proposing import MEMORY_LIMIT, Delay, propose_batch
 from node.log.produce.responses import BatchResponses
 from node.log.produce.send_context import SendContext
 from node.log.produce.split_answer import SplitAnswer
@@ -366,7 +366,7 @@ class SendQueue:
         if reason == "NOT_LEADER":
             self._router.lost(self.group_id, self._sent_to)
             self._requeue(batch)
-        elif reason in TRY_AGAIN:
+        elif reason in TRY_AGAIN and error.limit.name != MEMORY_LIMIT:
             self._retry_soon()
             self._requeue(batch)
         elif reason == "OUTCOME_UNKNOWN":

@@ -13,7 +13,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
 from node.base.shares import Slots
 from node.log.produce.batch import ProducedBatch
-from node.log.produce.budget import ALARMED_BYTES_MAX, Budget, Gate
+from node.log.produce.budget import ALARMED_BYTES_MAX, Budget
 from node.log.produce.keyed_requests import KeyedRequests, KeyedShares
 from node.log.produce.send_context import SendContext
 from node.log.produce.send_queue import SendQueue
@@ -28,7 +28,7 @@ class SendQueues:
 
     def __init__(self, node: SendContext, random: RandomSource, bytes_max: int) -> None:
         self.budget = Budget(bytes_max=bytes_max)
-        self.gate = Gate()  # It is closed while the node is at its memory limit.
+        self.gate = node.memory_gate
         self.shares = Slots("inflight_bytes_max", bytes_max, retry_s=THROTTLE_RETRY_MS / 1000)
         self.keyed = KeyedRequests(node.router, random, self._send)
         self._node = node
@@ -49,7 +49,7 @@ class SendQueues:
         """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown."""
         if self._is_stopping:
             raise draining()
-        # Another node has accepted a forwarded batch, and would fail it after a while.
+        # `propose_batch` refuses a forwarded batch instead, so that it waits on the other node.
         if self.gate.is_closed and not any(batch.leader_term for batch in batches):
             return self.gate
         if user and not self.shares.fits(user, size):

@@ -258,6 +258,8 @@ class RedisStreamLeader:
         self._router.refuse_if_full(
             local, disk_full=self._node.disk.full, reserve_share=SMALL_PARTITION_SHARE
         )
+        if self._node.memory_gate.is_closed:
+            raise LeaderNotReady("the leader is at its memory_limit")
         if self._node.engine.pressure >= 1.0:
             raise LeaderNotReady("the disk is behind")
         await pause_if_large(len(batch))

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from node.protocols.amqp import methods as m
 from tests.conformance.delivery_backends import with_client
 from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.amqp.test_publishing import bodies as bodies_in
 
 
 @pytest.mark.longer
@@ -47,3 +49,32 @@ async def test_native_producers_wait_at_the_memory_limit(cluster, client):
     services.block_publishers(False)
     await sending
     assert await stored() == [b"streamed", b"unary"]
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("queues", [1, 30])
+@with_amqp
+async def test_publishers_on_other_nodes_wait_for_a_leader_at_its_limit(cluster, *, queues):
+    channel = await cluster.channel()
+    await channel.declare("0")
+    await channel.count("0")
+    (leader,) = (
+        node
+        for node in cluster.nodes.values()
+        if any(one.group.is_leader for one in node.broker.replicas.instances.values())
+    )
+    for name in map(str, range(queues)):
+        await channel.declare(name)
+        await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
+    publisher = await cluster.channel(leader.node_id % 3 + 1)
+    leader.services.block_publishers(True)
+    sent = [b"%d" % number for number in range(5)]
+    for body in sent:
+        publisher.publish("", body, exchange="amq.fanout")
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(12)
+    assert await channel.count("0") == 0
+    await publisher.client.control.take(1, m.ConnectionBlocked)
+    leader.services.block_publishers(False)
+    await publisher.close()
+    assert await bodies_in(cluster, "0") == sent
