@@ -72,7 +72,7 @@ async def test_publishers_on_other_nodes_wait_for_a_leader_at_its_limit(cluster,
     for body in sent:
         publisher.publish("", body, exchange="amq.fanout")
         await asyncio.sleep(0.1)
-    await asyncio.sleep(12)
+    await asyncio.sleep(3)
     assert await channel.count("0") == 0
     await publisher.client.control.take(1, m.ConnectionBlocked)
     leader.services.block_publishers(False)

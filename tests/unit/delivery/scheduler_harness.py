@@ -17,7 +17,7 @@ from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
-from node.partition.commands import Appended, Deliver, OpenQueue, Stamp
+from node.partition.commands import Append, Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of
 from node.partition.queues.turn import QueueTurn, SessionOpening
@@ -53,12 +53,15 @@ class ScheduledQueue:
     def stamp(self) -> Stamp:
         return Stamp(self.now_ms, self.now_ms)
 
-    def produce(self, records: Iterable[Record]) -> None:
+    def append_of(self, records: Iterable[Record]) -> Append:
         body = RecordList(records=records)
         batch = RecordBatch(record_count=len(body.records), records=body).SerializeToString()
         append, _ = ingest(batch, BatchLimits(), has_producer=False)
         append.stamp = self.stamp()
-        (reply,) = self.node.write(append)
+        return append
+
+    def produce(self, records: Iterable[Record]) -> None:
+        (reply,) = self.node.write(self.append_of(records))
         assert isinstance(reply, Appended), reply
 
     def apply(self, **changes: Any) -> None:

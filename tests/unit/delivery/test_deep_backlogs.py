@@ -10,12 +10,17 @@ import pytest
 
 from cluster import features
 from node.base.work import budget
-from node.delivery.queue.scheduling import scheduler, timetable
+from node.delivery.queue.scheduling import ready_bytes, scheduler, timetable
 from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
+from node.log.produce.overflow import Overflow
 from node.partition.commands import SetMachineVersion
 from node.partition.offset_bits import offsets_of
-from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.metadata.topics.subscription_settings import (
+    QUEUE_OVERFLOW_REJECT_PUBLISH,
+    QueueRules,
+)
 from quorumq.v1.records_pb2 import Record
 from tests.tiers import tiered
 from tests.unit.delivery.scheduler_harness import ScheduledQueue
@@ -203,3 +208,79 @@ async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatc
             ready = [live[n][1] for n in waiting(q) if due_ms.get(n, 0) <= q.now_ms]
             assert q.scheduler.ready_records == len(ready)
             assert await total_of(sizes, q) == sum(len(record.value) for record in ready)
+
+
+async def test_random_delays_keep_order_and_expiry_beyond_the_limit_of_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 100)
+    random = Random(0)
+    q = declared(tmp_path, priority_max=2)
+    records = {}
+    for offset in range(9_000):
+        delay_ms = STEP_MS * random.randrange(30)
+        ttl_ms = delay_ms + STEP_MS * random.randrange(1, 30)
+        records[offset] = Record(delay_ms=delay_ms, ttl_ms=ttl_ms, priority=random.randrange(3))
+    for first in range(0, len(records), 500):
+        q.produce(records[offset] for offset in range(first, first + 500))
+    for elapsed_ms in range(0, 60 * STEP_MS, 2 * STEP_MS):
+        if random.random() < 0.3:
+            q.change_leader()
+        await q.drain(0)
+        records = {n: record for n, record in records.items() if record.ttl_ms > elapsed_ms}
+        assert waiting(q) == list(records)
+        due = [n for n, record in records.items() if record.delay_ms <= elapsed_ms]
+        taken = await q.drain(50)
+        assert taken == sorted(due, key=lambda n: -records[n].priority)[:50]
+        await q.turn(ack=taken)
+        for offset in taken:
+            del records[offset]
+        q.now_ms += 2 * STEP_MS
+    assert not records
+
+
+@pytest.mark.parametrize("rules", [{"length_bytes_max": 1 << 30}, {"priority_max": 2}])
+async def test_the_first_delivery_of_a_new_leader_does_not_follow_the_backlog(
+    tmp_path, monkeypatch, costs, rules
+):
+    monkeypatch.setattr(budget, "SLICE_US", 500)
+    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 1_000)
+    monkeypatch.setattr(scheduler, "UNCLASSIFIED_RECORDS_MAX", 1_000)
+    failover_costs = []
+    for batches in (40, 400):
+        q = declared(tmp_path / str(batches), **rules)
+        for _ in range(batches):
+            q.produce([Record(value=b"x", priority=1)] * 50)
+        await q.drain(0)
+        q.change_leader()
+        costs.clear()
+        while not (leased := await q.turn(1)):
+            assert q.has_more_work
+        assert leased == [0]
+        failover_costs.append(sum(costs))
+    assert failover_costs[1] < 2 * failover_costs[0]
+
+
+async def test_a_new_leader_evicts_once_it_has_measured_a_deep_backlog(tmp_path, monkeypatch):
+    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 0)
+    q = declared(tmp_path, length_bytes_max=12_000)
+    await fill(q, 12_000)
+    q.change_leader()
+    q.produce([Record(value=bytes(10))])
+    assert await q.drain(1) == [0]
+    assert waiting(q) == list(range(10, 12_001))
+
+
+@pytest.mark.parametrize(
+    ("limit", "verdicts"), [(1 << 20, [True, True]), (12_000, [False, Overflow(0, 1)])]
+)
+async def test_a_new_leader_admits_what_must_fit_while_it_measures(
+    tmp_path, monkeypatch, limit, verdicts
+):
+    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 0)
+    q = declared(tmp_path, length_bytes_max=limit, overflow=QUEUE_OVERFLOW_REJECT_PUBLISH)
+    await fill(q, 12_000)
+    q.change_leader()
+    for expected in verdicts:
+        append = q.append_of([Record(value=b"x")])
+        index = q.node.log.last_index + 1
+        assert q.scheduler.admit(ConsumerSelector(), append, q.settings, index=index) == expected
+        await q.drain(0)

@@ -104,6 +104,21 @@ class LengthLimit:
             return True
         return self._bytes.sync_from_state(backlog, with_letters=rules.is_at_least_once)
 
+    def is_measuring(self, rules: QueueRules) -> bool:
+        """Returns whether the bodies of a deep backlog are being measured in the background."""
+        return rules.length_bytes_max is not None and self._bytes.is_behind
+
+    def may_use_stored_size(self, rules: QueueRules) -> bool:
+        """Returns whether the size of whole batches should stand in for that of the bodies."""
+        return self.is_measuring(rules) and not self._bytes.has_seen_compression
+
+    def fits_by_stored_size(self, append: Append, rules: QueueRules) -> bool:
+        """Returns whether all unsettled batches and this one are within the limit in bytes."""
+        store = self._reader.store
+        unapplied = (one for one in self._admitted if one.entry > store.machine.applied_index)
+        size = store.stored_bytes(self._queue.done_below) + len(append.batch)
+        return size + sum(one.body_bytes for one in unapplied) <= (rules.length_bytes_max or 0)
+
     def ready_records(self, backlog: BacklogIndex) -> int:
         """Returns the queue's length, in which unclassified records count as ready."""
         unleased = self._queue.backlog_records(self._reader.store.machine.stable_offset)

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from array import array
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
+from node.base.records.compression import COMPRESSED
 from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
@@ -21,8 +22,12 @@ from node.partition.offset_bits import run_bits, runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
 from node.partition.queues.tables import WaitingChanges
+from node.store.replica.rows import row_features
+from node.store.storage.record_index import RecordRow
+from quorumq.v1.records_pb2 import Record
 
 _RUN_RECORDS_MAX = 4_096
+AWAITED_US_MAX = 100_000  # the work after which a measurement continues in the background
 
 
 class ReadyBytes:
@@ -51,6 +56,13 @@ class ReadyBytes:
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = 0
         self._scanned_to = 0
+        self._unfinished_us = 0  # the work since `total` was last exact
+        self.has_seen_compression = False
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the current measurement takes too long for clients to wait for it."""
+        return self._unfinished_us > AWAITED_US_MAX
 
     @property
     def total(self) -> int:
@@ -75,7 +87,17 @@ class ReadyBytes:
     def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
         """Measures for one time slice, and returns whether it is done. `with_letters` includes the
         queue's dead letters. Raises as BatchReader does."""
-        return self._sync_ahead() and self._sync_rows(backlog, with_letters)
+        budget = self._reader.budget
+        before_us = budget.spent_us
+        if self._sync_ahead() and self._sync_rows(backlog, with_letters):
+            self._unfinished_us = 0
+            return True
+        self._unfinished_us += budget.spent_us - before_us
+        return False
+
+    def _records(self, stored: RecordRow) -> Sequence[Record]:
+        self.has_seen_compression |= bool(row_features(stored) & COMPRESSED)
+        return self._reader.records(stored)
 
     def _sync_ahead(self) -> bool:
         """Measures the batches from the cursor on. Returns False if the time slice ends first."""
@@ -98,7 +120,7 @@ class ReadyBytes:
         for stored in reader.scan(max(self._scanned_to, queue.cursor, self._measured_from)):
             if not has_time():
                 return False
-            sizes = [len(record.value) for record in reader.records(stored)]
+            sizes = [len(record.value) for record in self._records(stored)]
             reader.budget.spend(RECORD_US * stored.record_count)
             is_adjacent = ahead and stored.base_offset == self._scanned_to
             if not is_adjacent or len(ahead[-1][1]) > _RUN_RECORDS_MAX:
@@ -166,7 +188,7 @@ class ReadyBytes:
 
         try:
             for stored, batch_bits in self._reader.split(row.base_offset, unread):
-                records = self._reader.records(stored)
+                records = self._records(stored)
                 shift = row.base_offset - stored.base_offset
                 for first, last in runs(0, batch_bits):
                     places = range(first + shift, last + shift + 1)

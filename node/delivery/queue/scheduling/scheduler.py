@@ -61,13 +61,15 @@ from node.partition.queues.turn import (
     Selection,
     Sorting,
 )
-from node.store.metadata.topics.subscription_settings import QueueSettings
+from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.tiering.errors import NotCached
 from node.v1.consume_pb2 import Allow
 
 _INHERITED_LEASES_SAMPLED = 32
 # Leasing waits this long for the search of an offloaded backlog, which may hold urgent records.
 _PRIORITIES_WAIT_MS = 1_000
+# With strict priorities, a new leader searches all unclassified records before it delivers one.
+UNCLASSIFIED_RECORDS_MAX = 16_384
 
 _Reserves = deque[tuple[Reserve, AttachedConsumer]]  # those that a turn may still fill
 
@@ -361,19 +363,21 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
     ) -> Overflow | bool:
         """Decides on an Append for a queue that rejects overflow. See `LengthLimit.admit`."""
-        assert settings.rules is not None
+        rules = settings.rules
+        assert rules is not None
         backlog = self._current_backlog(settings)
         try:
-            if not self._length.sync_from_state(backlog, settings.rules):
+            is_measured = self._length.sync_from_state(backlog, rules)
+            if not (is_measured or self._length.may_use_stored_size(rules)):
                 return False
         except NotCached as miss:
-            # Producers do not wait for the store while the size of whole batches is in the limit.
             self.wanted = miss
-            rules = settings.rules
-            stored_bytes = self._store.stored_bytes(self._queue.done_below) + len(append.batch)
-            if stored_bytes > (rules.length_bytes_max or 0):
+            is_measured = False
+        if not is_measured:
+            if not self._length.fits_by_stored_size(append, rules):
                 return False
-            settings = replace(settings, rules=replace(rules, length_bytes_max=None))
+            # Unlike no limit, this one still counts the append against those that follow it.
+            settings = replace(settings, rules=replace(rules, length_bytes_max=sys.maxsize))
         return self._length.admit(
             append, backlog, settings, consumers, index=index, can_classify=self._will_classify()
         )
@@ -591,6 +595,9 @@ class LeaseScheduler:
         )
         if has_priorities and self._hold_for_classification(is_head_needed, is_scanned):
             return False
+        if self._measure_in_background(rules):
+            rules = replace(rules, length_bytes_max=None)
+            settings = replace(settings, rules=rules)
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
         is_known = backlog.is_current(backlog.now_ms)
@@ -614,6 +621,21 @@ class LeaseScheduler:
         if not grace.records:
             self._evict(self._length, settings, leases.taken)
         return True
+
+    def _measure_in_background(self, rules: QueueRules) -> bool:
+        """Continues to measure a deep backlog. Returns whether its size is still unknown, so that
+        this turn delivers without applying the limit in bytes."""
+        if not self._length.is_measuring(rules):
+            return False
+        try:
+            is_measured = self._length.sync_from_state(self.backlog, rules)
+        except NotCached as miss:
+            if miss.is_store_down and rules.drops_head:
+                raise  # `_enforce_without_store` takes over.
+            self.wanted = miss
+            return True
+        self.plan.has_more_work |= not is_measured
+        return not is_measured
 
     def _enforce_without_store(
         self, settings: QueueSettings, leases: LeaseBuilder, now_ms: int
@@ -669,9 +691,12 @@ class LeaseScheduler:
         """
         cursor = self._queue.cursor
         classifier = self.backlog.classifier
+        end = self._store.machine.stable_offset
+        if end - cursor > UNCLASSIFIED_RECORDS_MAX:
+            classifier.require(end)
         may_differ = not is_scanned or classifier.is_needed_at(cursor)
         if is_head_needed and may_differ and not self._wait.end_offset:
-            self._wait.end_offset = self._store.machine.stable_offset
+            self._wait.end_offset = end
         classifier.require(self._wait.end_offset)
         if not is_head_needed or cursor >= self._wait.end_offset or not self._can_classify():
             self._wait.end_offset = 0
