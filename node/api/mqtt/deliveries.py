@@ -18,6 +18,7 @@ from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
 from node.base.rpc.errors import RequestRefused
+from node.delivery.push.shared_prefetch import PrefetchMember, SharedPrefetch
 from node.messaging.mqtt.routing.shares import ShareMember
 from node.messaging.mqtt.sessions.in_flight import SPARE_IDS
 
@@ -97,6 +98,9 @@ class DeliveryQueue:
         self.on_room: Callable[[], None] | None = None  # tells the queues to deliver again
         # Asks the persistent session whether this many new live messages must wait for its backlog.
         self.defer_live: Callable[[int], bool] | None = None
+        # These are set when a shared subscription begins to compete with another queue.
+        self.shared_prefetch: SharedPrefetch | None = None
+        self.session_window: PrefetchMember | None = None
         self._receiver = receiver
         self._access = access
         self._parts = parts
@@ -114,10 +118,13 @@ class DeliveryQueue:
 
     # --- the sources
 
-    def room(self) -> int:
-        """Returns how many messages a queue may add now."""
+    def room(self, share: PrefetchMember | None = None) -> int:
+        """Returns how many messages a share, or by default the session, may add now."""
         self._owes_room = True
-        return 0 if self.retained.is_reading or self._live.due else self.spare_room
+        room = 0 if self.retained.is_reading or self._live.due else self.spare_room
+        if self.shared_prefetch is not None and (member := share or self.session_window):
+            return self.shared_prefetch.room_for(member, room)
+        return room
 
     @property
     def is_window_full(self) -> bool:
@@ -140,11 +147,15 @@ class DeliveryQueue:
 
     def add_stored(self, delivery: Delivery) -> None:
         """Takes a delivery of the persistent session, which has chosen its packet id."""
+        if self.shared_prefetch is not None and self.session_window is not None:
+            self.shared_prefetch.count_delivery(self.session_window)
         if delivery.packet_id:
             self.in_flight[delivery.packet_id] = None
         self._add_ready(delivery)
 
     def add_shared(self, message: MqttMessage, lease: Lease) -> None:
+        if self.shared_prefetch is not None:
+            self.shared_prefetch.count_delivery(lease.member)
         if message.qos:
             self._add_ready(Delivery(message, self._new_id(lease)))
         else:

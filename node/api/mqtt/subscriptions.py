@@ -24,6 +24,7 @@ from node.api.mqtt.system_topics import Figures, matches_figures
 from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards, matches_topic
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import WorkPace
+from node.delivery.push.shared_prefetch import PrefetchMember, SharedPrefetch
 from node.messaging.live.model import LiveMessage, LiveSubscription
 from node.messaging.mqtt.message import live_message, live_space
 from node.messaging.mqtt.routing.shares import SHARE_QOS_MAX, ShareMember
@@ -51,7 +52,7 @@ class _Share:
 
     def room(self) -> int:
         # The share can ask for room before `join` has returned the member.
-        return self._owner.deliveries.room() if hasattr(self, "member") else 0
+        return self._owner.deliveries.room(self.member) if hasattr(self, "member") else 0
 
     def deliver(self, message: MqttMessage, receipt: Any) -> bool:
         access = self._owner.access
@@ -237,6 +238,9 @@ class Subscriptions:
                 access.namespace, options.filter, share, access.context
             )
             self._shares[options.filter] = share
+            if self.deliveries.shared_prefetch is None and len(self._queues()) > 1:
+                self.deliveries.shared_prefetch = SharedPrefetch(self._queues)
+                self.deliveries.session_window = self.session.window if self.session else None
 
     async def _leave(self, topic_filter: str) -> None:
         if self._system_subscriptions.pop(topic_filter, None) and not self._system_subscriptions:
@@ -329,6 +333,11 @@ class Subscriptions:
 
     def members(self) -> Iterator[ShareMember]:
         return (share.member for share in self._shares.values())
+
+    def _queues(self) -> list[PrefetchMember]:
+        """Returns the session's window and the shares, which all fill the client's window."""
+        stored = [self.session.window] if self.session else []
+        return [*stored, *self.members()]
 
     def stop(self) -> None:
         """Ends the subscriptions. The caller closes `deliveries`, and makes the members leave."""

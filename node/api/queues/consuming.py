@@ -20,6 +20,7 @@ from node.api.context import RequestContext
 from node.base.filters.selector import Selector
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
+from node.delivery.push.shared_prefetch import SharedPrefetch
 from node.delivery.push.source import (
     DELIVERY_FAILED,
     UNREADABLE_REASONS,
@@ -57,6 +58,7 @@ __all__ = [
     "PushReceiver",
     "ReadOnlySource",
     "SettlingSource",
+    "SharedPrefetch",
     "SourcedMessage",
 ]
 

@@ -144,6 +144,11 @@ class ReplicatedSource:
     async def count_ready(self) -> int:
         return await self.count_queue()
 
+    def has_ready(self) -> bool:
+        if (shared := self._shared) is None:
+            return False
+        return bool(shared.buffer or shared.paused) or shared.session.credit.has_supply
+
     @property
     def leased(self) -> tuple[str, int]:
         if (shared := self._shared) is None:
@@ -297,7 +302,7 @@ class ReplicatedSource:
         if (shared := self._shared) is not None:
             self._serve_buffer(shared)
             # The window comes first, because it decides whether acknowledgements renew credit.
-            shared.request(self._demand(shared))
+            self._request(shared)
             if shared.paused:
                 shared.resume_quiet()
             # While records are leased ahead, acknowledgements can wait to share a Raft entry.
@@ -371,8 +376,8 @@ class ReplicatedSource:
         if len(damage) == len(shared.session.partitions):
             self.roster.cancel_all(damage[0])
 
-    def _demand(self, shared: SharedSession) -> int:
-        """Returns how many records to request. Their size is estimated from the last ones."""
+    def _request(self, shared: SharedSession) -> None:
+        """Requests the records that are wanted. Their size is estimated from the last ones."""
         size = shared.record_bytes or _UNKNOWN_RECORD_BYTES
         each_max = max(1, min(_CONSUMER_RECORDS_MAX, self._consumer_bytes_max // size))
         room = self._rotation.room(each_max, _DEMAND_RECORDS_MAX)
@@ -380,7 +385,14 @@ class ReplicatedSource:
         if self._polls.leases_ahead and ahead:
             # Otherwise each message would raise the window, and its acknowledgement lower it.
             ahead -= shared.delivered % (ahead // 2)
-        return room + len(self._polls.takers) + ahead
+        extra = len(self._polls.takers) + ahead
+        if shared.record_bytes:
+            shared.request(room + extra)
+        else:
+            # The guess limits only bytes. If it limited records, most of a burst of small ones
+            # would go to the node that is first to ask again.
+            whole_room = self._rotation.room(_CONSUMER_RECORDS_MAX, _DEMAND_RECORDS_MAX)
+            shared.request(whole_room + extra, (room + extra) * size)
 
     def _tick(self) -> None:
         """Adapts leasing ahead to the measured rate, and gives back records that nobody takes."""
@@ -398,7 +410,7 @@ class ReplicatedSource:
 
     def _give_back(self, shared: SharedSession) -> None:
         self._stop_leasing_ahead()
-        shared.request(self._demand(shared))
+        self._request(shared)
         shared.give_back()
 
     def _recall(self, shared: SharedSession) -> None:

@@ -36,6 +36,8 @@ from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX,
 from node.v1 import wire_pb2 as wire
 
 BUFFER_BYTES_MAX = 4 << 20
+# Delivered records occupy no memory here, and a full buffer blocks the links instead.
+_WINDOW_BYTES = 1 << 50
 # A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
 _REASON_BYTES_MAX = 1_000
@@ -72,6 +74,8 @@ class SharedSession:
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
         self._has_ended = False
+        self._window_bytes = 0
+        self._requested_max = 0
         self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
         self._has_room = asyncio.Event()
         self._waiting_time = WaitingTime()
@@ -199,20 +203,24 @@ class SharedSession:
         for holdings in self.paused.values():
             holdings.is_returning = True
 
-    def request(self, records: int) -> None:
+    def request(self, records: int, window_bytes: int = _WINDOW_BYTES) -> None:
         """Sets how many records are wanted besides those that consumers hold.
 
         A leader frees the credit of enlisted records before their consumer has room for more.
         """
         window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
-        if window != self._window:
+        if window != self._window or window_bytes != self._window_bytes:
             reduction = self._window - window
             if reduction > 0:
                 self._may_have_surplus = True
                 if reduction <= self.unsent:
                     self.session.credit.leaving += reduction
             self._window = window
-            self.session.credit.set_window(window)
+            self._window_bytes = window_bytes
+            self.session.credit.set_window(window, window_bytes)
+            if records > self._requested_max:  # A new consumer needs credit to get its share.
+                self._requested_max = records
+                self.session.credit.fill()
         if self.buffered_bytes <= BUFFER_BYTES_MAX:
             self._has_room.set()
 

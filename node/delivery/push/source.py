@@ -81,6 +81,9 @@ class SettlingSource(Protocol):
     async def count_ready(self) -> int:
         """Returns how many messages wait for a consumer. Raises RequestRefused."""
 
+    def has_ready(self) -> bool:
+        """Returns whether messages are known to wait. It may be outdated, and asks no leader."""
+
     def settle(
         self,
         receipts: Sequence[Any],
@@ -150,6 +153,9 @@ class LeasingSource(Protocol):
 
 class ReadOnlySource:
     """The base of sources that read without leasing. A receipt begins with its `place_of`."""
+
+    def has_ready(self) -> bool:
+        return False
 
     def settle(
         self,

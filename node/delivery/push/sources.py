@@ -37,8 +37,6 @@ logger = logging.getLogger(__name__)
 # The consumers of a dead node cannot resume its sessions, so their messages return early.
 SESSION_TIMEOUT_MS = 10_000
 _IDLE_S = 1.0
-# Delivered records occupy no memory here, and a full buffer blocks the links instead.
-_WINDOW_BYTES = 1 << 50
 
 
 class SessionRole(Enum):
@@ -174,7 +172,6 @@ class ReplicatedSources:
             subscription=queue.subscription,
             subscription_id=subscription_id,
             session_timeout_ms=SESSION_TIMEOUT_MS,
-            window_bytes=_WINDOW_BYTES,
             max_message_bytes=MESSAGE_BYTES_MAX,
             lease_ms=0,
             accept_codecs=[CODEC_ZSTD],

@@ -125,6 +125,9 @@ class MovableSource:
     async def count_ready(self) -> int:
         return await self._current.count_ready()
 
+    def has_ready(self) -> bool:
+        return self._current.has_ready()
+
     @property
     def leased(self) -> tuple[str, int]:
         return self._current.leased

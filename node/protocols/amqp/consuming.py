@@ -24,6 +24,7 @@ from node.api.queues.consuming import (
     ConsumerConflict,
     Disposition,
     MessageSource,
+    SharedPrefetch,
 )
 from node.api.queues.ledger import (
     SETTLED_PER_TURN,
@@ -58,9 +59,6 @@ from quorumq.v1 import connections_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
 CONSUMERS_MAX = 10_000  # per connection
-# See `_favour_next`.
-_HEAD_START_S = 0.05
-_HEAD_START_EVERY_S = 0.5
 
 
 class ChannelConsuming:
@@ -68,7 +66,7 @@ class ChannelConsuming:
 
     def __init__(self, parts: AmqpParts, channel: ChannelLink, node: NodeDeliveries) -> None:
         self.channel = channel
-        self.ledger = ChannelDeliveries(node, self.resume)
+        self.ledger = ChannelDeliveries(node)
         self.reply_address: str | None = None
         self._parts = parts
         self._consumers: dict[str, ChannelConsumer] = {}
@@ -87,8 +85,6 @@ class ChannelConsuming:
         self._has_new_prefetch = False  # basic.qos has arrived since the last basic.consume.
         # The queue name and the source of the latest basic.get.
         self._last_polled: tuple[str, MessageSource | None] = "", None
-        self._head_starts = 0  # selects the consumer that `_favour_next` favours
-        self._next_head_start_at = 0.0
 
     def handle(self, method: AmqpMethod) -> Waiting:
         """Executes and answers basic.qos, consume, cancel, get, recover or recover-async."""
@@ -113,8 +109,7 @@ class ChannelConsuming:
     def resume(self) -> None:
         """Continues to deliver, because the connection has become writable."""
         for consumer in list(self._consumers.values()):
-            if consumer.consumption is not None:
-                consumer.consumption.wake()
+            consumer.wake()
 
     def close(self) -> Waiting:
         """Ends the consumers and returns unacknowledged messages. It is the last call."""
@@ -277,19 +272,7 @@ class ChannelConsuming:
                 if not was_channel_full:
                     consumer.consumption.wake()
         if was_channel_full:
-            self._favour_next()
             self.resume()
-
-    def _favour_next(self) -> None:
-        """Briefly reserves the channel's room for one consumer after the other. The queue whose
-        leader answers fastest would otherwise take all of it."""
-        loop = asyncio.get_running_loop()
-        consumers = [consumer for consumer in self._consumers.values() if not consumer.is_auto_ack]
-        if len(consumers) > 1 and loop.time() >= self._next_head_start_at:
-            self._next_head_start_at = loop.time() + _HEAD_START_EVERY_S
-            self._head_starts += 1
-            self.ledger.favoured = consumers[self._head_starts % len(consumers)]
-            loop.call_later(_HEAD_START_S, self.ledger.end_favour)
 
     async def _flush(self) -> None:
         if self._backlog:
@@ -321,6 +304,10 @@ class ChannelConsuming:
             for consumer in self._consumers.values():
                 consumer.prefetch = prefetch
             self._has_new_prefetch = True
+        if not self.ledger.channel_prefetch:
+            self.ledger.shared_prefetch = None
+        elif self.ledger.shared_prefetch is None:
+            self.ledger.shared_prefetch = SharedPrefetch(self._consumers.values)
         self.channel.send_method(m.BasicQosOk())
         self.resume()
 

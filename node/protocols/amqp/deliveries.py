@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from node.api.queues.consuming import Consumption, MessageSource, SourcedMessage
+from node.api.queues.consuming import Consumption, MessageSource, SharedPrefetch, SourcedMessage
 from node.api.queues.ledger import (
     DeliveryLedger,
 )
@@ -71,12 +71,11 @@ class NodeDeliveries:
 class ChannelDeliveries(DeliveryLedger[Delivery]):
     """Adds a channel's prefetch limits to its ledger.
 
-    `unacknowledged` counts what `channel_prefetch` limits, which leaves out basic.get. While a
-    consumer is `favoured`, the others get none of the channel's room. While `is_settling`, no
-    consumer has room, so that nothing overtakes the messages that are being requeued.
+    `unacknowledged` counts what `channel_prefetch` limits, which leaves out basic.get. While
+    `is_settling`, no consumer has room, so that nothing overtakes messages that are being requeued.
     """
 
-    def __init__(self, node: NodeDeliveries, resume: Callable[[], None]) -> None:
+    def __init__(self, node: NodeDeliveries) -> None:
         super().__init__()
         self.node = node
         self.is_settling = False
@@ -84,13 +83,7 @@ class ChannelDeliveries(DeliveryLedger[Delivery]):
         self.consumer_prefetch = NO_PREFETCH_LIMIT
         self.channel_prefetch = 0  # 0 is no limit.
         self.unacknowledged = 0
-        self.favoured: ChannelConsumer | None = None
-        self._resume = resume
-
-    def end_favour(self) -> None:
-        if self.favoured is not None:
-            self.favoured = None
-            self._resume()
+        self.shared_prefetch: SharedPrefetch | None = None  # set with `channel_prefetch`
 
 
 class ChannelConsumer:
@@ -152,11 +145,18 @@ class ChannelConsumer:
         if self.is_auto_ack:
             return NO_PREFETCH_LIMIT
         room = self.prefetch - self.unacknowledged
-        if ledger.channel_prefetch:
-            if ledger.favoured not in (None, self):
-                return 0
+        if ledger.shared_prefetch is not None:
             room = min(room, ledger.channel_prefetch - ledger.unacknowledged)
+            return ledger.shared_prefetch.room_for(self, room)
         return room if room > 0 else 0
+
+    def can_deliver(self) -> bool:
+        has_own_room = not self.is_auto_ack and self.unacknowledged < self.prefetch
+        return has_own_room and self.source.has_ready()
+
+    def wake(self) -> None:
+        if self.consumption is not None:
+            self.consumption.wake()
 
     def deliver(self, message: SourcedMessage) -> None:
         """Enters a message in the ledger, and sends it as basic.deliver with its content frames.
@@ -183,8 +183,8 @@ class ChannelConsumer:
             self.unacknowledged += 1
             if self.unacknowledged == WATCHED_FROM and self.on_many_held is not None:
                 self.on_many_held(self)
-            if ledger.favoured is self:
-                asyncio.get_running_loop().call_soon(ledger.end_favour)
+            if ledger.shared_prefetch is not None:
+                ledger.shared_prefetch.count_delivery(self)
         method = self._deliver_prefix + _TAG.pack(tag, delivery_count > 1) + address
         head = FRAME_HEAD.pack(METHOD_FRAME, channel_number, len(method))
         if 0 < size <= self._connection.frame_max - FRAME_OVERHEAD:  # the usual single body frame
@@ -256,8 +256,7 @@ async def watch_for_stall(
             )
             channel.fail(precondition_failed(text), m.BasicConsume)
             return
-        assert consumer.consumption is not None
-        consumer.consumption.wake()  # Other channels may have made room on the node.
+        consumer.wake()  # Other channels may have made room on the node.
         await asyncio.sleep(_STALL_CHECK_S)
 
 

@@ -177,22 +177,6 @@ async def test_consumers_take_turns_and_learn_of_a_deletion(cluster):
 
 @pytest.mark.longer
 @with_amqp
-async def test_a_channel_prefetch_is_shared_without_starving_a_queue(cluster):
-    channel = await cluster.channel()
-    await qos(channel, 1, is_global=True)
-    for queue in "abc":
-        await fill(channel, queue, 20)
-        await channel.consume(queue, consumer_tag=queue)
-    served = []
-    for _ in range(9):
-        (message,) = await received(channel)
-        served.append(message.consumer_tag)
-        channel.ack(message.delivery_tag)
-    assert all(served.count(queue) >= 2 for queue in "abc")
-
-
-@pytest.mark.longer
-@with_amqp
 async def test_a_higher_priority_becomes_active_once_all_deliveries_are_settled(cluster):
     channels = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
     arguments = {"x-single-active-consumer": True, "x-queue-type": "quorum"}

@@ -7,7 +7,7 @@ consumers of one priority that have credit, and the next to be served comes firs
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
@@ -105,6 +105,16 @@ class ConsumerSelector:
     def skip(self) -> None:
         """Moves on to the next consumer, of any priority, until the next grant."""
         self._skipped += 1
+
+    def rotate_to(self, is_wanted: Callable[[AttachedConsumer], bool]) -> bool:
+        """Makes the next wanted consumer of the highest priority current, or returns False."""
+        rank = next(iter(self._ranks.values()))
+        for _ in range(len(rank)):
+            consumer = next(iter(rank))
+            if is_wanted(consumer):
+                return True
+            rank.move_to_end(consumer)
+        return False
 
     def charge(
         self, consumer: AttachedConsumer, index: int, records: int, size: int, shares: int = 1

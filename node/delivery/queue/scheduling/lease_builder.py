@@ -63,6 +63,7 @@ class LeaseBuilder:
         self.leased_rows: dict[int, None] = {}  # the ids of those rows, and of reserved ones
         # The available records per unit of weight, rounded up.
         self._share = max(1, -(-self.available // max(1, self.consumers.weight)))
+        self._given: dict[AttachedConsumer, int] = {}  # records, since `_share` was computed
 
     @property
     def is_full(self) -> bool:
@@ -76,7 +77,11 @@ class LeaseBuilder:
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
-        records = min(consumer.records_left, self.capacity, self._share * consumer.rotation.weight)
+        rotation = consumer.rotation
+        used = max(self._share * rotation.turn_shares, self._given.get(consumer, 0))
+        rest_of_share = self._share * rotation.weight - used
+        due = rest_of_share if rest_of_share > 0 else self._share
+        records = min(consumer.records_left, self.capacity, due)
         if records > 0 and batch_records <= consumer.batch_records_max:
             records = batch_records
         return min(records, by_bytes)
@@ -197,6 +202,10 @@ class LeaseBuilder:
         """Spends the consumer's credit. Returns its session number and the lease's duration."""
         shares = -(-records // self._share)  # rounded up
         self.consumers.charge(consumer, self.index, records, size_bytes, shares)
+        if self._share > 1:
+            self._given[consumer] = self._given.get(consumer, 0) + records
+            self.available -= records
+            self._pass_over_served()
         self.capacity -= records
         self.count += 1
         session = consumer.session
@@ -206,6 +215,18 @@ class LeaseBuilder:
         if timeout_ms and not consumer.is_shared:
             lease_ms = min(lease_ms or timeout_ms, timeout_ms)
         return consumer.number, lease_ms
+
+    def _pass_over_served(self) -> None:
+        """Moves on to a consumer that lacks part of its share, as batches differ in size. If there
+        is none, it divides the records for which others had no credit."""
+        if self.available <= 0 or not self.consumers:
+            return
+        if not self.consumers.rotate_to(self._lacks_share):
+            self._share = -(-self.available // self.consumers.weight)  # rounded up
+            self._given.clear()
+
+    def _lacks_share(self, consumer: AttachedConsumer) -> bool:
+        return self._given.get(consumer, 0) < self._share * consumer.rotation.weight
 
 
 @dataclass(slots=True)

@@ -61,6 +61,11 @@ class CreditAllocator:
         """Whether the leaders report records, but only for another session."""
         return self.pool.is_reserved_for_others(self.session_id)
 
+    @property
+    def has_supply(self) -> bool:
+        """Whether a leader has reported records that this consumer could receive."""
+        return bool(self._starved) or self.pool.has_any_supply(self)
+
     def start(self) -> None:
         self.is_running = True
         self.rebalance()
@@ -86,6 +91,13 @@ class CreditAllocator:
         self.window.records = records
         self.window.size = size or self.window.size
         self.rebalance()
+
+    def fill(self) -> None:
+        """Sends the free credit that `rebalance` keeps back to save messages."""
+        if self.is_running and self.partitions:
+            even_share = self.window.free_records // len(self.partitions)
+            for partition in sorted(self.partitions):
+                self.window.allow(partition, even_share)
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
         self._spreading_order += partitions

@@ -122,6 +122,10 @@ class DemandPool:
         supply = self._supplies.get(partition)
         return supply is not None and supply.is_for(waiter)
 
+    def has_any_supply(self, waiter: Waiter) -> bool:
+        supplies = self._supplies.values()
+        return bool(supplies) and any(supply.is_for(waiter) for supply in supplies)
+
     def is_reserved_for_others(self, session_id: str) -> bool:
         supplies = self._supplies.values()
         return bool(supplies) and all(

@@ -70,6 +70,9 @@ class ShareMember:
         """Notes that the receiver's room may have grown."""
         self._source.wake(self)
 
+    def can_deliver(self) -> bool:
+        return self._source.has_ready()
+
     def acknowledge(self, receipt: Any) -> None:
         self._source.settle((receipt,), Disposition.ACKNOWLEDGE)
 

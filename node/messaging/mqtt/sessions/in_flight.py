@@ -123,6 +123,9 @@ class InFlightWindow:
     def has_backlog(self) -> bool:
         return bool(self._waiting) or not self.feed.is_drained
 
+    def can_deliver(self) -> bool:
+        return self.has_backlog and len(self._flights) < IN_FLIGHT_MAX
+
     def catch_up(self) -> None:
         """Defers live messages from now on, until the backlog has been sent."""
         release = self.receiver.release_live

@@ -278,6 +278,9 @@ class InMemoryQueue:
     async def count_ready(self) -> int:
         return self.message_count
 
+    def has_ready(self) -> bool:
+        return bool(self._dispatcher.ready)
+
     def place_of(self, receipt: HeldMessage) -> tuple[int, int]:
         return 0, abs(receipt.place)
 

@@ -103,7 +103,7 @@ class FeedSink(Protocol):
 
     options: SubscribeOptions
 
-    def room(self) -> int: ...
+    def room(self, feed: Feed | None = None) -> int: ...
 
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None: ...
 
@@ -136,7 +136,7 @@ class Feed:
         self.origin = origin
         self.priority = sink.options.priority
         self.is_auto_ack = sink.options.is_auto_ack
-        self.room = sink.room
+        self.room = partial(sink.room, self)
         # These two are functions, because a policy can change them at any time.
         # Unless the queue keeps rejected messages itself, a rejection asks for ActiveMQ.DLQ.
         self.keeps_rejected: Callable[[], bool] = lambda: True
@@ -162,6 +162,9 @@ class Feed:
     def can_reject(self) -> bool:
         """Returns False during an upgrade, if the queue's leader might drop a rejected message."""
         return self._api.has_default_target or not self.origin.topic or self.keeps_rejected()
+
+    def can_deliver(self) -> bool:
+        return self._consumption is not None and self.source.has_ready()
 
     def wake(self) -> None:
         if self._consumption is not None:

@@ -20,7 +20,7 @@ from itertools import takewhile
 
 from node.api.admin.connections.calls import ConsumerState
 from node.api.queues.ack_timeouts import AckWatch
-from node.api.queues.consuming import DISCARDED_EXPIRED, Disposition
+from node.api.queues.consuming import DISCARDED_EXPIRED, Disposition, SharedPrefetch
 from node.api.queues.ledger import DeliveryLedger, Settlement, Tagged
 from node.base.background.timing import wait_at_most
 from node.base.filters.jms_fields import EXPIRED_CAUSE
@@ -79,6 +79,7 @@ class Subscription:
         self._phase = _NEW
         self._is_wake_due = False
         self._wakes = 0  # rotates the order in which the feeds are woken
+        self._shared_prefetch: SharedPrefetch | None = None  # set with the second feed
         # Each event is created only when its method has to wait.
         self._start_event: asyncio.Event | None = None  # for `started`
         self._delivery_event: asyncio.Event | None = None  # for `drain`
@@ -257,10 +258,13 @@ class Subscription:
         self.feeds[key] = feed
         if not self.options.is_auto_ack:
             self.parts.api.ack_timeouts.add(self._ack_watch, feed)
+            if len(self.feeds) > 1 and self._shared_prefetch is None:
+                self._shared_prefetch = SharedPrefetch(self.feeds.values)
         if self._phase is _RUNNING:
             feed.wake()
 
-    def room(self) -> int:
+    def room(self, feed: Feed | None = None) -> int:
+        """Returns the room for the messages of one feed, or by default of any."""
         if self._phase is not _RUNNING:
             return 0
         limit = UNACKNOWLEDGED_MAX
@@ -270,12 +274,16 @@ class Subscription:
         wanted = self.receiver.room()
         if wanted < room:  # This runs for each message, and min() takes longer.
             room = wanted
+        if self._shared_prefetch is not None and feed is not None:
+            return self._shared_prefetch.room_for(feed, room)
         return room if room > 0 else 0
 
     def accept(self, message: Message, delivered: Delivered, redeliveries: int) -> None:
         tag = next(self.tags)
         if not self.options.is_auto_ack:
             self._ledger.outstanding[tag] = delivered
+        if self._shared_prefetch is not None:
+            self._shared_prefetch.count_delivery(delivered.feed)
         if self._delivery_event is not None:
             self._delivery_event.set()
         if self._first_delivery_event is not None:
@@ -284,7 +292,8 @@ class Subscription:
 
     def feed_ended(self, feed: Feed, why: RequestRefused) -> None:
         """Drops the feed, and fails unless an optional feed was merely deleted or denied."""
-        self.feeds = {key: other for key, other in self.feeds.items() if other is not feed}
+        for key in [key for key, other in self.feeds.items() if other is feed]:
+            del self.feeds[key]
         if feed.origin.is_required or why.reason not in (*_DELETED, "PERMISSION_DENIED"):
             self.fail(error_of(why))
 
