@@ -206,9 +206,10 @@ class AmqpChannel:
     def _add_content(self, message: PartialMessage, kind: int, payload: bytes) -> None:
         before = message.held_bytes
         message.add(kind, payload)
-        if kind == HEADER_FRAME and _is_reserved(message):
-            self.connection.intake.reserve(message.body_size)
-        self.connection.intake.hold_partial(message.held_bytes - before)
+        intake = self.connection.intake
+        if kind == HEADER_FRAME and _is_large(message):
+            intake.expect(intake.expected_bytes + message.body_size)
+        intake.hold_partial(message.held_bytes - before)
         if not message.missing_bytes and self._partial is message:
             self._partial = None
             self.is_direct = self.task is None and self._phase < _RELEASED
@@ -223,9 +224,10 @@ class AmqpChannel:
             self._release_partial(message)
 
     def _release_partial(self, message: PartialMessage) -> None:
-        self.connection.intake.hold_partial(-message.held_bytes)
-        if _is_reserved(message):
-            self.connection.intake.release(message.body_size)
+        intake = self.connection.intake
+        intake.hold_partial(-message.held_bytes)
+        if _is_large(message):
+            intake.expect(intake.expected_bytes - message.body_size)
 
     def _take_while_closing(self, kind: int, payload: bytes) -> None:
         if kind == METHOD_FRAME and payload.startswith(_CLOSE):
@@ -459,7 +461,7 @@ async def quietly(step: Callable[[], Waiting]) -> None:
         error_of(failure)  # This logs a bug.
 
 
-def _is_reserved(message: PartialMessage) -> bool:
+def _is_large(message: PartialMessage) -> bool:
     return message.body_size > LARGE_BODY_BYTES and not message.is_too_large
 
 

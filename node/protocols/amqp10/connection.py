@@ -99,7 +99,6 @@ class Amqp10Connection(PhasedConnection):
         self._disposing: Session | None = None  # It has yet to apply its last dispositions.
         self._queue_owner: QueueOwner | None = None
         self._partial_bytes = 0  # of incomplete messages on all links
-        self._has_reserved = False  # `hold_partial` has reserved MESSAGE_BYTES_MAX.
         self._has_close = False  # The client has sent a close.
         self._work_left = WORK_PER_TURN
         self._error: Amqp10Error | None = None
@@ -132,16 +131,11 @@ class Amqp10Connection(PhasedConnection):
         self._block(work, size, fail)
 
     def hold_partial(self, size: int) -> None:
-        """No message announces its size, so while memory is scarce, a large one waits for room
-        for the largest."""
         self._partial_bytes += size
-        is_large = self._partial_bytes > LARGE_BODY_BYTES
-        if is_large and not self._has_reserved and self.budget.is_input_scarce:
-            self._has_reserved = True
-            self.intake.reserve(MESSAGE_BYTES_MAX)
-        elif self._has_reserved and not is_large:
-            self._has_reserved = False
-            self.intake.release(MESSAGE_BYTES_MAX)
+        if self._partial_bytes > LARGE_BODY_BYTES:  # No message announces its size.
+            self.intake.expect(max(MESSAGE_BYTES_MAX, self._partial_bytes), is_known=False)
+        elif self.intake.expected_bytes:
+            self.intake.expect(0)
         self.intake.hold_partial(size)
 
     async def pass_backlogs(self) -> None:
@@ -214,9 +208,6 @@ class Amqp10Connection(PhasedConnection):
                 yield from link.terminus.consumers()
 
     # --- input
-
-    def _expected_bytes(self) -> int:
-        return 0  # No frame is large enough to need a reservation.
 
     def _awaits_answers(self, count: int) -> bool:
         return False

@@ -136,8 +136,8 @@ RELEASED: BudgetedConnection = _ReleasedConnection()
 class MemoryBudget:
     """Counts input and output, and evicts the clients that keep memory from others.
 
-    Two policies make input wait before it has to be evicted. `requests` suits protocols that pass
-    whole requests to handlers, and `bodies` those that announce a body before they send it.
+    Two policies make input wait before it has to be evicted. `bodies` bounds large input while it
+    arrives, and `requests` the whole requests that a protocol has passed to handlers.
     """
 
     def __init__(self, sending: SendingBudget, *, receiving_bytes_max: int) -> None:

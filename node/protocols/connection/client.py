@@ -201,7 +201,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
             self.closed.set_result(None)
             self.login.end()
             self.intake.stop_counting()
-            self.intake.release(self.budget.bodies.reserved_by(self.intake))
+            self.intake.expect(0)
             del self.server.connections[self]
 
     @cached_property

@@ -62,6 +62,8 @@ class Intake:
         turns: InputTurns,
     ) -> None:
         self.received_bytes = 0
+        self.expected_bytes = 0  # Set by `expect`.
+        self.is_size_known = True
         self.is_reading = True
         self.is_discarding = False  # Set for good by `discard`.
         self.is_stopped = False  # The protocol must take no input, as it is paused or discarded.
@@ -106,6 +108,8 @@ class Intake:
 
         Each `advance` of a connection ends with this. `is_full` pauses reading until the next one.
         """
+        if self.expected_bytes and self._is_counted and not self._ignores_pauses:
+            self._budget.bodies.charge(self, self._parser.size + self._partial_bytes)
         should_read = not (is_full or self._paused_by)
         if self.is_reading != should_read and not self._transport.is_closing():
             self.is_reading = should_read
@@ -162,7 +166,7 @@ class Intake:
     def hold_partial(self, size: int) -> None:
         """Counts bytes of incomplete messages. Raises InputTooLarge."""
         self._partial_bytes += size
-        expected = max(self._partial_bytes, self._budget.bodies.reserved_by(self))
+        expected = max(self._partial_bytes, self.expected_bytes)
         if size > 0 and expected > PARTIAL_BYTES_MAX:
             text = f"the incomplete messages of a connection exceed {PARTIAL_BYTES_MAX} bytes"
             raise InputTooLarge(text)
@@ -197,13 +201,15 @@ class Intake:
         else:
             self._budget.receiving.hold(self, 0)
 
-    def reserve(self, size: int) -> None:
-        """Pauses reading until the node has room for a body above LARGE_BODY_BYTES."""
-        if not self._ignores_pauses:
-            self._budget.bodies.reserve(self, size)
+    def expect(self, size: int, *, is_known: bool = True) -> None:
+        """Sets the final size of the incomplete bodies above LARGE_BODY_BYTES, or its upper bound.
 
-    def release(self, size: int) -> None:
-        self._budget.bodies.release(self, size)
+        Until it is 0 again, reading pauses whenever the node lacks memory for them.
+        """
+        self.expected_bytes = max(0, size)
+        self.is_size_known = is_known
+        if not self.expected_bytes:
+            self._budget.bodies.release(self)
 
     def _schedule_turn(self) -> None:
         if not self._is_scheduled:

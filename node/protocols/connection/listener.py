@@ -100,6 +100,11 @@ class Listener:
             loop = asyncio.get_running_loop()
             self._idle[transport] = loop.call_later(self._idle_s, self._abort, transport)
 
+    def restart_idle_time(self, transport: asyncio.Transport) -> None:
+        if transport in self._idle:
+            self.mark_busy(transport)
+            self.mark_idle(transport)
+
     @contextmanager
     def busy(self, transport: asyncio.Transport) -> Iterator[None]:
         self.mark_busy(transport)

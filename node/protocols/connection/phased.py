@@ -17,7 +17,6 @@ from math import inf
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import enable_keepalive
 from node.protocols.connection.intake import Parser
-from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
@@ -57,7 +56,6 @@ class PhasedConnection(ClientConnection):
         self._phase = Phase.TAKING
         self._blocking: asyncio.Task[None] | None = None  # the command that later ones wait for
         self._closing: asyncio.Task[None] | None = None  # runs `_finish`
-        self._reserved_bytes = 0  # for a large command that is still arriving
         self._steps_left = _STEPS_PER_TURN
         self._has_eof = False  # The client has closed its sending side, but may still read.
         self._give_up_at = inf
@@ -72,11 +70,10 @@ class PhasedConnection(ClientConnection):
 
     @abstractmethod
     def _start_next(self) -> bool:
-        """Starts a command, or returns False. A costly one also subtracts from `_steps_left`."""
+        """Starts a command, or returns False. A costly one also subtracts from `_steps_left`.
 
-    @abstractmethod
-    def _expected_bytes(self) -> int:
-        """Returns the room that the incomplete command needs."""
+        It tells `intake.expect` when a large command is incomplete, and when that has arrived.
+        """
 
     @abstractmethod
     def _awaits_answers(self, count: int) -> bool:
@@ -189,14 +186,7 @@ class PhasedConnection(ClientConnection):
                 return True
             self._steps_left -= 1
             try:
-                if self._start_next():
-                    if self._reserved_bytes:
-                        self._release_reservation()
-                elif not self._reserved_bytes and self._expected_bytes() > LARGE_BODY_BYTES:
-                    # The next command is incomplete and large, so it needs memory to be read.
-                    self._reserved_bytes = self._expected_bytes()
-                    self.intake.reserve(self._reserved_bytes)
-                elif not self._decode():
+                if not (self._start_next() or self._decode()):
                     return False
             except Exception as failure:
                 self.fail(failure)
@@ -204,11 +194,6 @@ class PhasedConnection(ClientConnection):
 
     def _has_much_unread(self) -> bool:
         return not self.is_lost and self.transport.get_write_buffer_size() >= self.unread_bytes_max
-
-    def _release_reservation(self) -> None:
-        if self._reserved_bytes:
-            self.intake.release(self._reserved_bytes)
-            self._reserved_bytes = 0
 
     def _block(self, work: Awaitable[None], size: int, fail: Callable[[Exception], None]) -> None:
         """Holds back later commands until `work`, for a command of `size` bytes, has ended."""
@@ -252,7 +237,7 @@ class PhasedConnection(ClientConnection):
         if self._phase is Phase.TAKING:
             self._phase = Phase.ANSWERING
             self.intake.discard()
-            self._release_reservation()
+            self.intake.expect(0)
             self.intake.stop_pausing()
             self.output.stop_deliveries()
             self._give_up_in(_FINISHING_S_MAX)

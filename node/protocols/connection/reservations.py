@@ -1,25 +1,26 @@
-"""Reserves memory for large message bodies before they are read.
+"""Makes connections wait for the memory of large message bodies, instead of being evicted for it.
 
-A connection's `Intake` reserves the announced size of a body, and stops reading until that is
-granted. Well-behaved clients therefore wait for memory, instead of being evicted for using it.
+A body is charged as it arrives, so a slow client holds only what it has sent. Such bodies could
+fill the memory before any is complete, and may therefore use only half of it. Beyond that, a
+connection stops reading until the rest of its body can be *reserved*, which ensures its completion.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from dataclasses import dataclass
 from typing import Protocol
 
 from node.base.shares import UserShares
 from node.protocols.connection.transit_bytes import TransitHolder
 
-# A body above this size is read only when its whole size has been reserved. It keeps that room
-# while it waits to be executed.
-LARGE_BODY_BYTES = 128 << 10
-RESERVED_BYTES_MAX = 64 << 20  # for one user
-# While others wait for a reservation, a body must advance by LARGE_BODY_BYTES in this many seconds.
-STALLED_CHECKS = 5
-# If a user gets no reservation for this many seconds, the largest holders in its way are closed.
-STARVED_CHECKS = 60
+LARGE_BODY_BYTES = 128 << 10  # Smaller bodies never wait.
+BODIES_BYTES_MAX = 64 << 20  # for one user
+PROGRESS_BYTES = 1 << 10  # Less input than this may be only heartbeats.
+# While others wait for its memory, a client may make no progress within a body for so many seconds.
+STALLED_CHECKS = 10
+# This limit applies instead if it is the node that does not read or execute the client's messages.
+BLOCKED_CHECKS = 60
+_ASSUMED_GROWTH = 4  # A body of unknown size is taken to be this many times what has arrived.
 
 
 class BodyReader(TransitHolder, Protocol):
@@ -27,138 +28,177 @@ class BodyReader(TransitHolder, Protocol):
 
     received_bytes: int
     is_reading: bool
+    expected_bytes: int  # the final size of its incomplete bodies
+    is_size_known: bool  # Otherwise `expected_bytes` is only an upper bound.
 
     def pause(self, holder: object) -> None: ...
 
     def resume(self, holder: object) -> None: ...
 
 
-class BodyReservations:
-    """Grants the reservations of each user in order of arrival. Users take turns.
+@dataclass(slots=True, eq=False)
+class _Holding:
+    """Holds the bytes of one reader. At most one of `unreserved` and `reserved` is above 0."""
 
-    A body's bytes move through `_waiting` (only if there is no room), `_reserved` while it arrives,
-    and `_awaiting_execution`. The last two count toward the user's share. A reader is evicted if it
-    *stalls* within a body while others wait, or if a waiting user *starves* because of it.
+    reader: BodyReader
+    user: str  # This stays the same if the client logs in anew.
+    arrived: int = 0  # of incomplete bodies
+    unreserved: int = 0  # the charged part of those; a waiting reader is one read ahead of it
+    reserved: int = 0
+    complete: int = 0  # of bodies that await execution
+    received_at_progress: int = 0
+    checks_since_progress: int = 0  # at which it has delayed others
+    stalled_checks: int = 0  # the latest of those in a row at which it could have sent more
+
+    @property
+    def charged(self) -> int:
+        return self.unreserved + self.reserved + self.complete
+
+
+class BodyReservations:
+    """Charges bodies to their users, and grants the reservations of each in order of arrival.
+
+    Each body leaves headroom in proportion to its size. Large bodies therefore wait first, and
+    smaller ones pass them.
     """
 
     def __init__(self) -> None:
-        self._shares = UserShares(RESERVED_BYTES_MAX)
-        self._reserved: dict[BodyReader, int] = {}  # bytes of bodies that are arriving
-        self._awaiting_execution: dict[
-            BodyReader, int
-        ] = {}  # bytes of complete bodies that await execution
-        # A reader is charged to one user while it holds or awaits room, even if it logs in anew.
-        self._users: dict[BodyReader, str] = {}
-        # For each user, the waiting readers in order of arrival, and the bytes that each wants.
-        self._waiting: dict[str, dict[BodyReader, int]] = {}
-        self._starved_checks = Counter[str]()  # how many checks each user has waited in vain
-        # Each reader's `received_bytes` when it last made progress, and the checks since then.
-        self._progress: dict[BodyReader, tuple[int, int]] = {}
+        self._all = UserShares(BODIES_BYTES_MAX)
+        self._unreserved = UserShares(BODIES_BYTES_MAX // 2)
+        self._holdings: dict[BodyReader, _Holding] = {}
+        self._waiting: dict[str, dict[_Holding, None]] = {}  # by user, in order of arrival
 
-    def reserve(self, reader: BodyReader, size: int) -> None:
-        """Pauses the reader until there is room for a body.
-
-        A reader that holds a reservation does not wait, because it could never release it.
-        """
-        user = self._users.setdefault(reader, reader.account)
-        is_full = user in self._waiting or not self._shares.fits(user, size)
-        if is_full and reader not in self._reserved:
-            queue = self._waiting.setdefault(user, {})
-            queue[reader] = queue.get(reader, 0) + size
+    def charge(self, reader: BodyReader, arrived: int) -> None:
+        """Sets how much of a reader's incomplete bodies has arrived. It may pause the reader."""
+        holding = self._holding_of(reader)
+        holding.arrived = arrived
+        queue = self._waiting.get(holding.user, ())
+        if holding.reserved:
+            # A further body must not wait, because its frames may precede the rest of the first.
+            self._set_charge(holding, reserved=reader.expected_bytes)
+        elif holding not in queue and not self._admit(holding, may_reserve=not queue):
+            self._waiting.setdefault(holding.user, {})[holding] = None
             reader.pause(self)
-        else:
-            self._add_bytes(self._reserved, reader, size)
 
-    def reserved_by(self, reader: BodyReader) -> int:
-        return self._reserved.get(reader, 0)
-
-    def release(self, reader: BodyReader, size: int) -> None:
-        """Ends a reservation, or the wait for it."""
-        user = self._users.get(reader, "")
-        if reader in self._waiting.get(user, ()):
-            self._end_wait(reader)
-        self._add_bytes(self._reserved, reader, -min(size, self.reserved_by(reader)))
-        if reader not in self._reserved:
-            self._progress.pop(reader, None)
-        self._admit_waiters()
+    def release(self, reader: BodyReader) -> None:
+        """Notes that a reader has no incomplete body left."""
+        if (holding := self._holdings.get(reader)) is not None:
+            if holding in self._waiting.get(holding.user, ()):
+                self._end_wait(holding)
+            holding.arrived = 0
+            self._set_charge(holding)
+            self._freed(holding)
 
     def keep(self, reader: BodyReader, size: int) -> None:
         """Counts a large command that waits to be executed. A negative size releases it."""
-        self._add_bytes(self._awaiting_execution, reader, size)
+        holding = self._holding_of(reader)
+        holding.complete += size
+        self._all.add(holding.user, size)
+        if size < 0:
+            self._freed(holding)
+
+    def _holding_of(self, reader: BodyReader) -> _Holding:
+        if (holding := self._holdings.get(reader)) is None:
+            holding = self._holdings[reader] = _Holding(reader, reader.account)
+        return holding
+
+    def _set_charge(self, holding: _Holding, *, unreserved: int = 0, reserved: int = 0) -> None:
+        self._unreserved.add(holding.user, unreserved - holding.unreserved)
+        self._all.add(holding.user, unreserved + reserved - holding.unreserved - holding.reserved)
+        holding.unreserved = unreserved
+        holding.reserved = reserved
+
+    # --- admission
+
+    def _admit(self, holding: _Holding, *, may_reserve: bool) -> bool:
+        """Charges what has arrived, or else the whole body. Returns False if neither fits."""
+        user = holding.user
+        needed = holding.arrived - holding.unreserved + self._headroom(holding)
+        if self._unreserved.fits(user, needed) and self._all.fits(user, needed):
+            self._set_charge(holding, unreserved=holding.arrived)
+        elif may_reserve and self._all.fits(user, self._needed_to_reserve(holding)):
+            self._set_charge(holding, reserved=holding.reader.expected_bytes)
+        else:
+            return False
+        return True
+
+    def _headroom(self, holding: _Holding) -> int:
+        reader = holding.reader
+        size = reader.expected_bytes if reader.is_size_known else _ASSUMED_GROWTH * holding.arrived
+        return min(size, self._all.user_max // 8)
+
+    def _needed_to_reserve(self, holding: _Holding) -> int:
+        """Returns at most what unreserved bodies leave free, so that no body waits for ever."""
+        rest = holding.reader.expected_bytes - holding.unreserved
+        return min(rest + self._headroom(holding), self._all.user_max - self._unreserved.user_max)
+
+    def _freed(self, holding: _Holding) -> None:
+        """Forgets a reader that holds nothing, and resumes those that now have room."""
+        if not (holding.complete or holding.reader.expected_bytes):
+            del self._holdings[holding.reader]
         self._admit_waiters()
 
-    def check(self) -> None:
-        """Evicts the clients that delay others. It must be called once per second."""
-        for reader in list(self._reserved):
-            if any(self._delays(reader, user) for user in self._waiting):
-                self._check_progress(reader)
-        self._starved_checks.update(list(self._waiting))  # adds 1 for each waiting user
-        for user, checks in list(self._starved_checks.items()):
-            if checks >= STARVED_CHECKS and user in self._waiting:
-                self._evict_largest(user)
-
-    def _add_bytes(self, held: dict[BodyReader, int], reader: BodyReader, size: int) -> None:
-        """Adds `size`, which may be negative, to the reader's bytes in `held` and to its user's."""
-        user = self._users.setdefault(reader, reader.account)
-        self._shares.add(user, size)
-        total = held.pop(reader, 0) + size
-        if total:
-            held[reader] = total
-        is_waiting = reader in self._waiting.get(user, ())
-        if not (is_waiting or reader in self._reserved or reader in self._awaiting_execution):
-            del self._users[reader]
-
-    def _wanted_bytes(self, user: str) -> int:
-        """Returns the size that the user's first waiting reader has requested."""
-        return next(iter(self._waiting[user].values()))
-
-    def _delays(self, holder: BodyReader, user: str) -> bool:
-        """Returns whether the memory of `holder` keeps `user` waiting."""
-        owner = self._users.get(holder)
-        return owner is not None and self._shares.delays(owner, user, self._wanted_bytes(user))
-
-    def _end_wait(self, reader: BodyReader) -> None:
-        user = self._users[reader]
-        queue = self._waiting.pop(user)
-        del queue[reader]
-        if queue:
-            self._waiting[user] = queue  # This moves the user behind the other waiting users.
-        else:
-            del self._starved_checks[user]
-        reader.resume(self)
-
     def _admit_waiters(self) -> None:
-        while user := self._next_user_with_room():
-            waiter, wanted = next(iter(self._waiting[user].items()))
-            del self._starved_checks[user]
-            self._end_wait(waiter)
-            self._add_bytes(self._reserved, waiter, wanted)
+        for queue in list(self._waiting.values()):
+            is_first = True
+            for waiter in list(queue):
+                if self._admit(waiter, may_reserve=is_first):
+                    self._end_wait(waiter)
+                else:
+                    is_first = False
 
-    def _next_user_with_room(self) -> str:
-        """Returns the first waiting user whose request fits, or an empty string."""
-        return next(filter(self._has_room, self._waiting), "")
+    def _end_wait(self, holding: _Holding) -> None:
+        queue = self._waiting.pop(holding.user)
+        del queue[holding]
+        if queue:
+            self._waiting[holding.user] = queue  # This moves the user behind the others.
+        holding.reader.resume(self)
 
-    def _has_room(self, user: str) -> bool:
-        return self._shares.fits(user, self._wanted_bytes(user))
+    # --- eviction
 
-    def _evict_largest(self, user: str) -> None:
-        """Aborts the readers that delay the user, largest first, until its request would fit."""
-        held = Counter(self._reserved) + Counter(self._awaiting_execution)
-        missing = self._shares.lacks(user, self._wanted_bytes(user))
-        blockers = [reader for reader, _ in held.most_common() if self._delays(reader, user)]
-        for reader in blockers:
+    def check(self) -> None:
+        """Evicts the clients that delay others without progress. Call it once per second."""
+        self._admit_waiters()  # A reader of interleaved bodies frees memory without a `release`.
+        needs = {
+            user: self._needed_to_reserve(next(iter(queue)))
+            for user, queue in self._waiting.items()
+        }
+        for holding in list(self._holdings.values()):
+            if any(self._delays(holding, user, needed) for user, needed in needs.items()):
+                self._check_progress(holding)
+        for user, needed in needs.items():
+            self._evict_blocked(user, needed)
+
+    def _delays(self, holding: _Holding, user: str, needed: int) -> bool:
+        """Returns whether a reader keeps `user` waiting, other than by waiting itself."""
+        if not holding.complete and holding in self._waiting.get(holding.user, ()):
+            return False
+        return self._all.delays(holding.user, user, needed)
+
+    def _check_progress(self, holding: _Holding) -> None:
+        reader = holding.reader
+        if reader.received_bytes - holding.received_at_progress >= PROGRESS_BYTES:
+            holding.received_at_progress = reader.received_bytes
+            holding.checks_since_progress = 0
+            holding.stalled_checks = 0
+            return
+        holding.checks_since_progress += 1
+        could_send = reader.is_reading and reader.expected_bytes
+        holding.stalled_checks = holding.stalled_checks + 1 if could_send else 0
+        if holding.stalled_checks >= STALLED_CHECKS:
+            reader.abort("it has stalled within a message, and others need the memory")
+
+    def _evict_blocked(self, user: str, needed: int) -> None:
+        """Aborts long-blocked readers, largest first, until the user's reservation would fit."""
+        missing = self._all.lacks(user, needed)
+        blocked = [
+            holding
+            for holding in self._holdings.values()
+            if holding.checks_since_progress >= BLOCKED_CHECKS
+            and self._delays(holding, user, needed)
+        ]
+        for holding in sorted(blocked, key=lambda holding: -holding.charged):
             if missing <= 0:
                 break
-            missing -= held[reader]
-            reader.abort("its messages have waited too long, and others need the memory")
-
-    def _check_progress(self, reader: BodyReader) -> None:
-        """Aborts a stalled reader. Time during which the node has paused it does not count."""
-        received = reader.received_bytes
-        received_before, stalled_checks = self._progress.get(reader, (received, 0))
-        if received - received_before >= LARGE_BODY_BYTES or not reader.is_reading:
-            received_before = received
-            stalled_checks = 0
-        self._progress[reader] = received_before, stalled_checks + 1
-        if stalled_checks >= STALLED_CHECKS:
-            reader.abort("it has stalled within a message, and others need the memory")
+            missing -= holding.charged
+            holding.reader.abort("its messages have waited too long, and others need the memory")

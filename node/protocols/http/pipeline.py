@@ -85,7 +85,9 @@ class RequestPipeline:
         endpoint = self._endpoints.get(request.match_info.route)
         begun_at = loop.time()
         context = request_context(request, transport)
-        transfer = BodyTransfer(self._server.budget, transport)
+        transfer = BodyTransfer(
+            self._server.budget, transport, self._server.listener.restart_idle_time
+        )
         await client_of(request).note_request(request, context)
         is_management = request.match_info.route is self._management_route
         if is_management:

@@ -13,6 +13,7 @@ from node.api.context import RequestContext
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.certificates import client_certificate
+from node.protocols.connection.reservations import PROGRESS_BYTES
 from node.protocols.http import json_input
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
@@ -49,12 +50,16 @@ async def receive_body(request: web.BaseRequest, bytes_max: int, transfer: BodyT
     if expects_go_ahead and request.version == HttpVersion11 and request.transport is not None:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     body = bytearray()
+    size_at_progress = 0
     try:
         with transfer.waiting_for_client():
             async for chunk in request.content.iter_any():
                 body += chunk
                 if len(body) > bytes_max:
                     raise _too_large(bytes_max)
+                if len(body) >= size_at_progress + PROGRESS_BYTES:
+                    size_at_progress = len(body)
+                    transfer.note_progress()
                 transfer.reserve(len(body))
     except (web.RequestPayloadError, HttpProcessingError):
         raise RequestRefused("BAD_REQUEST", "the body is incomplete or badly framed") from None

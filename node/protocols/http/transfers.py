@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from node.api.auth.permissions import ANONYMOUS
@@ -21,7 +21,7 @@ class TransferBudget:
 
     def __init__(self, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
         self.shares = UserShares(bytes_max)
-        # The transfers that wait for their clients, with the time when each began, oldest first.
+        # The transfers that wait for their clients, each with the time of its last progress.
         self.waiting: dict[BodyTransfer, float] = {}
 
     def check(self, user: str, wanted: int) -> None:
@@ -45,10 +45,16 @@ class TransferBudget:
 class BodyTransfer:
     """Holds one request's share of the budget."""
 
-    def __init__(self, budget: TransferBudget, transport: asyncio.Transport) -> None:
+    def __init__(
+        self,
+        budget: TransferBudget,
+        transport: asyncio.Transport,
+        on_progress: Callable[[asyncio.Transport], None] = lambda _: None,
+    ) -> None:
         self.user = ANONYMOUS.name
         self._budget = budget
         self._transport = transport
+        self._on_progress = on_progress
         self._held_bytes = 0
 
     def charge_to(self, user: str) -> None:
@@ -73,6 +79,11 @@ class BodyTransfer:
             self._budget.shares.add(self.user, counted - self._held_bytes)
             self._held_bytes = counted
         return counted > 0
+
+    def note_progress(self) -> None:
+        """Keeps a slow upload from counting as stalled or idle."""
+        self._budget.waiting[self] = asyncio.get_running_loop().time()
+        self._on_progress(self._transport)
 
     def abort(self) -> None:
         if self._held_bytes:

@@ -22,6 +22,7 @@ from node.api.admin.connections.calls import NAME_LENGTH_MAX, ClientActivity, cl
 from node.api.auth.quotas import Traffic
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.codec import (
@@ -118,7 +119,11 @@ class KafkaConnection(PipelinedConnection):
             if not self.admits(traffic, size):
                 return True
             if (frame := self._frames.take(size)) is None:
+                if size > LARGE_BODY_BYTES:
+                    self.intake.expect(size)
                 break
+            if size > LARGE_BODY_BYTES:
+                self.intake.expect(0)
             if is_bare:
                 self.run(Exchange(size), self._serve_bare, bytes(frame))
             else:

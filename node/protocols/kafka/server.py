@@ -37,7 +37,7 @@ from node.protocols.kafka.transactions import KafkaTransactions
 
 logger = logging.getLogger(__name__)
 
-RECEIVING_BYTES_MAX = 96 << 20
+RECEIVING_BYTES_MAX = 128 << 20
 
 
 class KafkaServer(ProtocolServer):

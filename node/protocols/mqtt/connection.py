@@ -16,6 +16,7 @@ from math import inf
 from node.api.admin.connections.calls import ConsumerState
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.mqtt.conversation import Conversation
 from node.protocols.mqtt.encoder import Encoder
@@ -155,12 +156,13 @@ class MqttConnection(PhasedConnection):
     def _awaits_answers(self, count: int) -> bool:
         return self._session is not None and len(self._session.answers) >= count
 
-    def _expected_bytes(self) -> int:
-        return self._packets.packet_bytes
-
     def _start_next(self) -> bool:
         if (packet := self._packets.next_packet()) is None:
+            if self._packets.packet_bytes > LARGE_BODY_BYTES:
+                self.intake.expect(self._packets.packet_bytes)
             return False
+        if self.intake.expected_bytes:
+            self.intake.expect(0)
         size = self._packets.packet_bytes
         if not self._packets.is_within_packet:
             self._count_received(self._packets.first_byte >> 4, size)

@@ -22,6 +22,7 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import enable_keepalive
 from node.protocols.connection.login import Login
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import pubsub, transactions
 from node.protocols.redis.command import Command, find_command
@@ -36,7 +37,7 @@ from node.protocols.redis.entry_adding import (
 )
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import CommandError, Reply
-from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
+from node.protocols.redis.parser import COMMAND_BYTES_MAX, CommandParser, ProtocolError, size_of
 from node.protocols.redis.replies import encode, error_text
 from node.protocols.redis.session import (
     LARGE_INPUT_BYTES,
@@ -200,15 +201,19 @@ class RedisConnection(ClientConnection):
             if self._commands.has_used_turn:
                 break
             if not has_command:
+                if self._commands.waiting_bytes > LARGE_BODY_BYTES:
+                    self.intake.expect(COMMAND_BYTES_MAX, is_known=False)
                 return False
             if len(ready) > 1 and (count := self._start_run()):
                 started += count
-                continue
-            request = ready.popleft()
-            started = started + _SINGLE_WEIGHT
-            if not self._start(request):
-                ready.appendleft(request)
-                return True
+            else:
+                request = ready.popleft()
+                started += _SINGLE_WEIGHT
+                if not self._start(request):
+                    ready.appendleft(request)
+                    return True
+            if self.intake.expected_bytes:
+                self.intake.expect(0)
         self.intake.yield_turn()
         return True
 

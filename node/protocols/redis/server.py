@@ -25,7 +25,7 @@ from node.protocols.redis.command import Command
 from node.protocols.redis.connection import RedisConnection
 from node.protocols.redis.session import SharedBySessions
 
-RECEIVING_BYTES_MAX = 96 << 20
+RECEIVING_BYTES_MAX = 128 << 20
 # This applies only until a connection has logged in, which its first command usually does.
 UNUSED_S_MAX = 3_600.0
 

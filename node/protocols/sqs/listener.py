@@ -106,7 +106,7 @@ class SqsServer(HttpServer):
         transport = request.transport
         if transport is None:
             raise asyncio.CancelledError  # aiohttp does the same for a connection lost later.
-        transfer = BodyTransfer(self.budget, transport)
+        transfer = BodyTransfer(self.budget, transport, self.listener.restart_idle_time)
         with self.active:
             try:
                 answer = await self._answer(request, transport, transfer)

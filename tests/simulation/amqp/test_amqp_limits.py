@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(reservations, "RESERVED_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(reservations, "BODIES_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(sending, "SENDING_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(intake, "PARTIAL_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(content, "MESSAGE_BYTES_MAX", 2 * MIB)
@@ -31,7 +31,7 @@ async def test_large_messages_take_turns_and_stalled_ones_give_way(cluster):
     for channel in stalled:
         channel.client.write(channel.message("q", bytes(MIB))[:-10])
     await asyncio.sleep(1)
-    assert 2 * MIB <= held.total < 3.1 * MIB
+    assert MIB <= held.total < 3.1 * MIB
     for channel in honest:
         channel.publish("q", bytes(MIB))
     for channel in honest:

@@ -25,7 +25,7 @@ MIB = 1 << 20
 @contextmanager
 def small_budgets():
     with (
-        patch.object(reservations, "RESERVED_BYTES_MAX", 2 * MIB),
+        patch.object(reservations, "BODIES_BYTES_MAX", 2 * MIB),
         patch.object(server, "RECEIVING_BYTES_MAX", 5 * MIB),
     ):
         yield
@@ -49,12 +49,12 @@ async def test_large_messages_of_blocked_publishers_stay_in_their_sockets(cluste
     channels = [await confirming(cluster, vhost="shop") for _ in range(6)]
     for channel in channels:
         channel.client.write(channel.message("q", bytes(MIB)) * 2)
-    await channels[0].client.control.take(1, m.ConnectionBlocked)
     await asyncio.sleep(20)
+    blocked, *_ = [one for one in channels if one.client.control.pending(m.ConnectionBlocked)]
     assert not any(channel.client.gone.is_set() or outcomes(channel) for channel in channels)
     assert sum(one.client.socket.connection.intake.received_bytes for one in channels) < 4 * MIB
     await lift()
-    await channels[0].client.control.take(1, m.ConnectionUnblocked)
+    await blocked.client.control.take(1, m.ConnectionUnblocked)
     for channel in channels:
         assert await confirmed(channel, 2) == [True, True]
 

@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _small_budgets(monkeypatch):
-    monkeypatch.setattr(reservations, "RESERVED_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(reservations, "BODIES_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(sending, "SENDING_BYTES_HIGH", 2 * MIB)
     monkeypatch.setattr("node.protocols.amqp.connection.NODE_CHANNELS_MAX", 8)
 

@@ -139,13 +139,15 @@ async def test_unfinished_requests_give_way_to_others(cluster, echo):
     pipelining = await opened(cluster)
     answers = [send(pipelining, FETCH, n, 10) for n in range(2)]
     stalled = [await opened(cluster) for _ in range(4)]
-    part = bytes(RECEIVING_BYTES_MAX // 32)
+    part = bytes(RECEIVING_BYTES_MAX // 40)
     for client in stalled:
         client.write(struct.pack(">ih", connection.PRODUCE_BYTES_MAX, PRODUCE))
         for _ in range(9):
             client.write(part)
     assert await send(await opened(cluster), PRODUCE, 1, padding=100_000) == 1
-    assert [client.is_closed for client in stalled] == [True, False, False, False]
+    assert not any(client.is_closed for client in stalled)
+    assert await send(await opened(cluster), PRODUCE, 1, padding=1_000_000) == 1
+    assert any(client.is_closed for client in stalled)
     assert await asyncio.gather(*answers) == [0, 1]
 
 

@@ -7,7 +7,7 @@ import pytest
 from node.api.auth.options import AuthMode
 from node.protocols.activemq.stomp.connection import UNREAD_BYTES_MAX
 from node.protocols.connection.phased import LOGIN_S_MAX, SHUTDOWN
-from node.protocols.connection.reservations import RESERVED_BYTES_MAX
+from node.protocols.connection.reservations import BODIES_BYTES_MAX
 from quorumq.v1 import connections_pb2, security_pb2
 from tests.simulation.api.secured import Secured, root
 from tests.simulation.harness import ROOT_TOKEN
@@ -122,14 +122,14 @@ async def test_frames_wait_for_a_client_that_does_not_read_its_answers(cluster):
 
 
 @with_stomp
-async def test_large_bodies_take_turns_and_a_stalled_one_loses_its_place(cluster):
+async def test_bodies_that_are_only_announced_take_no_memory(cluster):
     size = 16 << 20
-    stalled = [await cluster.connect() for _ in range(RESERVED_BYTES_MAX // size)]
+    stalled = [await cluster.connect() for _ in range(BODIES_BYTES_MAX // size)]
     for client in stalled:
         client.write(encode("SEND", destination="a", content_length=size)[:-1])
     client = await cluster.connect()
     await client.publish("/queue/a", bytes(600_000), content_length=600_000)
-    assert stalled[0].is_closed
+    assert not any(one.is_closed for one in stalled)
 
 
 @pytest.mark.longer

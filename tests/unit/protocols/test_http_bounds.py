@@ -39,6 +39,18 @@ async def test_stalled_clients_give_up_their_room(monkeypatch):
     assert (budget.shares.held, budget.waiting) == ({}, {})
 
 
+async def test_a_slow_upload_keeps_its_room_while_it_makes_progress():
+    budget, renewed = transfers.TransferBudget(100_000), []
+    slow = transfers.BodyTransfer(budget, "socket", renewed.append)
+    slow.reserve(90_000)
+    with slow.waiting_for_client():
+        budget.waiting[slow] -= 60
+        slow.note_progress()
+        with pytest.raises(RequestRefused, match="THROTTLED"):
+            budget.check("anonymous", 50_000)
+    assert renewed == ["socket"]
+
+
 async def test_logins_are_bounded_and_expire(monkeypatch):
     monkeypatch.setattr(logins, "LOGINS_MAX", 3)
     monkeypatch.setattr(logins, "PRINCIPAL_LOGINS_MAX", 2)

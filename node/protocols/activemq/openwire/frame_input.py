@@ -34,12 +34,10 @@ class FrameInput(FrameBuffer):
         self.work_left = _WORK_PER_TURN  # A handler subtracts from this after costly work.
         self._take = take
         self._refuse = refuse
-        self._reserved = 0  # the memory that the port has reserved for the incomplete frame
 
     def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
-        if self._reserved:
-            intake.release(self._reserved)
-            self._reserved = 0
+        if intake.expected_bytes:
+            intake.expect(0)
         unpack = INT.unpack_from
         take = self._take
         end = len(data)
@@ -61,8 +59,7 @@ class FrameInput(FrameBuffer):
             if stop > end:
                 self._needed = 4 + size
                 if size > LARGE_BODY_BYTES:
-                    self._reserved = size
-                    intake.reserve(size)
+                    intake.expect(size)
                 break
             at = stop
             self.work_left -= 1 + size // BYTES_PER_WORK

@@ -134,16 +134,19 @@ class StompConnection(PhasedConnection):
             self._answers.is_watched = True
         return is_waiting
 
-    def _expected_bytes(self) -> int:
+    def _expect_body(self) -> None:
         """A large body without a length may grow to the limit."""
-        frames = self._frames
-        if not frames.has_partial_body:
-            return 0
-        return frames.body_length or (BODY_BYTES_MAX if frames.size > LARGE_BODY_BYTES else 0)
+        length = self._frames.body_length
+        if (length or self._frames.size) > LARGE_BODY_BYTES:
+            self.intake.expect(length or BODY_BYTES_MAX, is_known=bool(length))
 
     def _start_next(self) -> bool:
         if (frame := self._frames.next_frame()) is None:
+            if self._frames.has_partial_body:
+                self._expect_body()
             return False
+        if self.intake.expected_bytes:
+            self.intake.expect(0)
         self.server.counted.count(frame.command)
         self._steps_left -= len(frame.headers) // _HEADERS_PER_STEP
         answer = self._answers.expect(frame.command, frame.name("receipt"))
