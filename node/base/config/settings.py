@@ -234,8 +234,8 @@ class Settings:
     http_connections_max: int = _connections("HTTP", _REPLACES_IDLE, 1_024)
     http_idle_ms: int = _duration(
         75_000,
-        "Time after which an HTTP connection is closed if it is unused, or if its client has not"
-        " finished sending a request or reading a response.",
+        "Time after which an HTTP connection is closed if it is unused, or if its client has"
+        " stalled within a request or not finished reading a response.",
         least=100,
     )
     http_session_ms: int = _duration(
@@ -258,8 +258,8 @@ class Settings:
     sqs_connections_max: int = _connections("SQS", _REPLACES_IDLE)
     sqs_idle_ms: int = _duration(
         75_000,
-        "Time after which an SQS connection is closed if it is unused, or if its client has not"
-        " finished sending a request or reading a response.",
+        "Time after which an SQS connection is closed if it is unused, or if its client has"
+        " stalled within a request or not finished reading a response.",
         least=100,
     )
 
