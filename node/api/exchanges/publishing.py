@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import exchange_right, route_effects
@@ -63,6 +64,8 @@ __all__ = [
     "Route",
     "RoutedMessage",
 ]
+
+T = TypeVar("T")
 
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas allow it to continue.
@@ -143,21 +146,29 @@ class ExchangePublisher(OrderedPublisher):
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
     ) -> Route:
         """Works like `look_up`, but waits while a full disk keeps a queue from taking messages."""
-        while True:
-            route = await self.look_up(exchange, keys, headers, record)
-            if not await self.pause_for_disk([route]):
-                return route
+        find = partial(self.look_up, exchange, keys, headers, record)
+        return await self.await_disk(find, lambda route: [route])
 
-    async def pause_for_disk(self, routes: Iterable[Route]) -> bool:
-        """Pauses briefly and returns True if a full disk keeps a queue from taking messages. The
-        caller then routes again, because the remedy may be to unbind or delete that queue."""
-        if not self._disk.full or self._context.deadline is not None:
-            return False  # A caller with a deadline gets the leader's refusal instead.
-        topic_ids = {topic_id: None for route in routes for topic_id in route.topic_ids}
-        if await self._disk_admission.admits(topic_ids):
-            return False
-        await asyncio.sleep(ANSWER_LIFETIME_S)
-        return True
+    async def await_disk(
+        self, find: Callable[[], Awaitable[T]], routes_of: Callable[[T], Iterable[Route]]
+    ) -> T:
+        """Returns the result of `find` once no full disk keeps its queues from taking messages.
+
+        It calls `find` again after every wait, because bindings and rights can change meanwhile.
+        """
+        admitted: set[str] = set()
+        while True:
+            found = await find()
+            if not self._disk.full or self._context.deadline is not None:
+                return found  # A caller with a deadline gets the leader's refusal instead.
+            topic_ids = {one: None for route in routes_of(found) for one in route.topic_ids}
+            if admitted.issuperset(topic_ids):
+                return found
+            if await self._disk_admission.admits(topic_ids):
+                admitted.update(topic_ids)
+            else:
+                admitted.clear()
+                await asyncio.sleep(ANSWER_LIFETIME_S)
 
     async def look_up(
         self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
@@ -196,7 +207,7 @@ class ExchangePublisher(OrderedPublisher):
 
     def may_send(self, route: Route) -> bool:
         """Replaces `route` for a caller that has a route to one topic or queue. If it returns
-        False, `admit` and `pause_for_disk` have to decide."""
+        False, `admit` and `await_disk` have to decide."""
         is_valid = self._barrier.is_current() or route.is_provisional
         if not is_valid or self._ticket.revocation is not None:
             return False
@@ -319,8 +330,11 @@ class ExchangePublisher(OrderedPublisher):
         """Waits until messages that were routed earlier can be stored."""
         if not self.has_room:
             await self.room()
-        while await self.pause_for_disk(message.route for message in messages):
-            pass
+
+        async def routes() -> Iterator[Route]:
+            return (message.route for message in messages)
+
+        await self.await_disk(routes, lambda found: found)
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""

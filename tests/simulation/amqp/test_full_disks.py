@@ -7,6 +7,7 @@ import pytest
 from node.api.context import RequestContext
 from node.api.exchanges.publishing import RoutedMessage
 from node.delivery.dead_letters import letters
+from node.log.produce.disk_admission import DiskAdmission
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import with_amqp
@@ -143,3 +144,23 @@ async def test_dead_letters_use_only_the_first_part_of_the_reserve(cluster, *, m
     await leave_reserves(cluster, 200 << 20)
     await asyncio.sleep(20)
     assert len(await bodies(cluster, "dead")) == 1
+
+
+@with_amqp(nodes=1)
+async def test_a_binding_made_while_the_leaders_are_asked_applies(cluster, *, monkeypatch):
+    channel = await confirming(cluster)
+    operator = await cluster.channel()
+    for name in "early", "late":
+        await operator.declare(name)
+    await operator.call(m.QueueBind(queue="early", exchange="amq.fanout"))
+    admits = DiskAdmission.admits
+
+    async def bind_meanwhile(admission, topic_ids):
+        await operator.call(m.QueueBind(queue="late", exchange="amq.fanout"))
+        return await admits(admission, topic_ids)
+
+    monkeypatch.setattr(DiskAdmission, "admits", bind_meanwhile)
+    await leave_reserves(cluster, 1 << 20)
+    channel.publish("", b"job", exchange="amq.fanout")
+    assert await confirmed(channel, 1) == [True]
+    assert await bodies(cluster, "late") == [b"job"]

@@ -169,9 +169,10 @@ class Sender:
             if message.exchange is not None:
                 await self._route_slowly(send, message.exchange, publisher)
                 return
-            copies = await self.prepare(message.destination, message.new_queue)
-            while await publisher.pause_for_disk(copy.target.route for copy in copies):
-                copies = await self.prepare(message.destination, message.new_queue)
+            copies = await publisher.await_disk(
+                lambda: self.prepare(message.destination, message.new_queue),
+                lambda prepared: (copy.target.route for copy in prepared),
+            )
             members = message.destination.parts()
             if not copies and any(member.is_pattern and not member.is_topic for member in members):
                 # ActiveMQ and RabbitMQ keep such a message, so it must not be dropped silently.
