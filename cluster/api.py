@@ -66,7 +66,7 @@ from cluster.readiness import Readiness
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
-from cluster.space import NotEnoughSpace, Purpose, Reservation, SpaceAccount
+from cluster.space import Claim, NotEnoughSpace, Purpose, SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
 from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfers
@@ -78,6 +78,7 @@ __all__ = [
     "Bootstrap",
     "CatalogMachine",
     "Changes",
+    "Claim",
     "Cluster",
     "ClusterOptions",
     "ClusterTime",
@@ -104,7 +105,6 @@ __all__ = [
     "RaftRefused",
     "RandomSource",
     "RecoveryRefused",
-    "Reservation",
     "SavedTime",
     "SpaceAccount",
     "Throttled",
@@ -415,7 +415,7 @@ class Cluster:
 
     @property
     def space(self) -> SpaceAccount:
-        """The reservations on this node's disk."""
+        """The claims on this node's disk."""
         return self.host.space
 
     def set_disk_full(self, disk_full: bool, reserve_bytes: int = 0) -> None:

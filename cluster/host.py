@@ -128,7 +128,7 @@ class Host:
             engine, self.calls, self._tasks, self.groups, self.peers.node_of, self._stop_group
         )
         self.space = SpaceAccount(engine, room_bytes_min=options.room_bytes_min)
-        self._intake = Intake(engine, self.peers, self.space, room_bytes_min=options.room_bytes_min)
+        self._intake = Intake(engine, self.peers, self.space)
         self._build_catch_ups()
 
     def _build_catch_ups(self) -> None:
@@ -151,7 +151,7 @@ class Host:
             self._catch_ups,
             fetched_max=options.catch_ups_max,
             has_room=self._intake.has_room,
-            reserve=self._intake.reserve,
+            claim=self._intake.claim,
             checkpoint=self.checkpointer.checkpoint,
             node_of=self.peers.node_of,
             installed=self._want,

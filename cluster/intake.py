@@ -21,25 +21,20 @@ from cluster.group import Group
 from cluster.interfaces import Engine
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries
-from cluster.space import NotEnoughSpace, Purpose, Reservation, SpaceAccount
+from cluster.space import Claim, NotEnoughSpace, Purpose, SpaceAccount
 
 logger = logging.getLogger(__name__)
 
 _SMALL_APPEND_BYTES = 4 << 10
-# Hysteresis, so that the space that compactions borrow does not flip the state.
-_RESUME_FACTOR = 1.25
 
 
 class Intake:
-    """Admission control for appends and catch-ups. HostOptions describes `room_bytes_min`."""
+    """Admission control for appends and catch-ups."""
 
-    def __init__(
-        self, engine: Engine, peers: Peers, space: SpaceAccount, *, room_bytes_min: int
-    ) -> None:
+    def __init__(self, engine: Engine, peers: Peers, space: SpaceAccount) -> None:
         self._engine = engine
         self._peers = peers
         self._space = space
-        self._room_bytes_min = room_bytes_min
         self._is_full = False
         self._unchecked_bytes = 0  # what may still pass in this tick without a check of the disk
         self._refused_groups: dict[int, None] = {}
@@ -76,7 +71,7 @@ class Intake:
         is_needed = size <= _SMALL_APPEND_BYTES or self._peers.need_full_disk(
             group.configuration.voters
         )
-        if is_needed and self._engine.room_bytes >= self._room_bytes_min // 2:
+        if is_needed and self._space.admits_urgent_entries():
             return True
         self._note_refusal(group.group_id)
         return False
@@ -89,28 +84,28 @@ class Intake:
         return has_room
 
     @contextmanager
-    def reserve(self, group_id: int, size_bytes: int) -> Iterator[Reservation]:
+    def claim(self, group_id: int, size_bytes: int) -> Iterator[Claim]:
         """Holds the space of a catch-up. Raises NotEnoughSpace or StorageError."""
         if group_id == CONTROLLER_GROUP_ID:
-            yield Reservation(Purpose.CATCH_UP, 0)
+            yield Claim(Purpose.CATCH_UP, 0)
             return
         try:
-            with self._space.reserve(size_bytes, Purpose.CATCH_UP) as reservation:
-                yield reservation
+            with self._space.claim(size_bytes, Purpose.CATCH_UP) as claim:
+                yield claim
         except NotEnoughSpace:
             self._note_refusal(group_id)
             raise
 
     def _has_room(self, group_id: int) -> bool:
-        room, least = self._engine.room_bytes, self._room_bytes_min
-        if not self._is_full and room < least:
-            self._is_full = True
+        was_full = self._is_full
+        self._is_full = not self._space.admits_replication(has_stopped=was_full)
+        if self._is_full and not was_full:
             logger.error(
                 "the disk has room for only %d bytes more: this node follows its groups no further,"
                 " and they have a replica less. Free some room, or move replicas away",
-                room,
+                self._engine.room_bytes,
             )
-        elif self._is_full and room >= least * _RESUME_FACTOR:
-            self._is_full = False
+        elif was_full and not self._is_full:
+            room = self._engine.room_bytes
             logger.warning("the disk has room for %d bytes: this node follows its groups on", room)
         return not self._is_full or group_id == CONTROLLER_GROUP_ID

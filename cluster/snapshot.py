@@ -45,7 +45,7 @@ from cluster.interfaces import (
 from cluster.pages import PAGE
 from cluster.peer_server import closing
 from cluster.raft.messages import Entry, InstallSnapshot, data_bytes
-from cluster.space import NotEnoughSpace, Reservation
+from cluster.space import Claim, NotEnoughSpace
 from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
@@ -213,7 +213,7 @@ class CatchUpFetcher:
 
     At most `fetched_max` fetches run at a time, and as many urgent ones. Each is retried with
     backoff while its replica still needs it. `has_room` reports whether a group may write bulk
-    data, and `reserve` holds its space. `failed` stops a replica that cannot continue.
+    data, and `claim` holds its space. `failed` stops a replica that cannot continue.
     """
 
     def __init__(
@@ -225,7 +225,7 @@ class CatchUpFetcher:
         *,
         fetched_max: int,
         has_room: Callable[[int], bool],
-        reserve: Callable[[int, int], AbstractContextManager[Reservation]],
+        claim: Callable[[int, int], AbstractContextManager[Claim]],
         checkpoint: Callable[[Group, Callable[[], None]], Awaitable[None]],
         node_of: Callable[[int], int],
         installed: Callable[[Group], None],
@@ -238,7 +238,7 @@ class CatchUpFetcher:
         self._slots = {is_urgent: asyncio.Semaphore(fetched_max) for is_urgent in (False, True)}
         self._waiting: dict[Group, asyncio.Timeout] = {}  # for a slot
         self._has_room = has_room
-        self._reserve = reserve
+        self._claim = claim
         self._checkpoint = checkpoint
         self._node_of = node_of
         self._installed = installed
@@ -385,7 +385,7 @@ class CatchUpFetcher:
                     meta = chunk.meta
                     if meta is None or meta.index < install_request.snapshot_index:
                         raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
-                    space = stack.enter_context(self._reserve(group.group_id, chunk.size_bytes))
+                    space = stack.enter_context(self._claim(group.group_id, chunk.size_bytes))
                     difference = difference if chunk.is_difference else None
                     group.fetches_difference = chunk.is_difference
                     if difference:

@@ -1,9 +1,11 @@
 """Shares the free space of a node's disk among the tasks that write much at once.
 
-A failed write stops the node. A compaction, a catch-up or a move therefore reserves its space
+A failed write stops the node. A compaction, a catch-up or a move therefore claims its space
 before it starts. Each purpose must leave some space free for the more urgent ones, and all of them
-for votes and settlements, which reserve nothing. The workers of a node share its disk, and so see
-each other's reservations.
+for votes and settlements, which claim nothing. The workers of a node share its disk, and so see
+each other's claims.
+
+The *reserve* is the space between the levels at which a node rejects records and stops replicating.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ from enum import Enum
 from cluster.interfaces import Engine
 
 _MIB = 1 << 20
+# Hysteresis, so that the space that compactions borrow does not stop replication again.
+_RESUME_FACTOR = 1.25
 
 
 class Purpose(Enum):
@@ -36,8 +40,8 @@ class NotEnoughSpace(Exception):
         super().__init__(f"it needs {needed_mib} MiB of disk space, and lacks {lacking_mib} MiB")
 
 
-class ReservedTotals:
-    """Sums the reservations on a disk, in memory that the processes of its workers can share.
+class ClaimedTotals:
+    """Sums the claims on a disk, in memory that the processes of its workers can share.
 
     Each worker has one integer per purpose, which nobody else writes while it runs.
     """
@@ -64,40 +68,40 @@ class ReservedTotals:
 
 
 @dataclass(eq=False, slots=True)
-class Reservation:
+class Claim:
     """The space that a task has yet to fill."""
 
     purpose: Purpose
     size_bytes: int
-    totals: ReservedTotals = field(default_factory=ReservedTotals)
+    totals: ClaimedTotals = field(default_factory=ClaimedTotals)
 
     def wrote(self, size_bytes: int) -> None:
-        """Returns a part of the reservation, since the free space now reflects it."""
+        """Returns a part of the claim, since the free space now reflects it."""
         returned_bytes = min(size_bytes, self.size_bytes)
         self.size_bytes -= returned_bytes
         self.totals.add(self.purpose, -returned_bytes)
 
 
 class SpaceAccount:
-    """Tracks the reservations on one engine's disk. HostOptions describes `room_bytes_min`."""
+    """Tracks the claims on one engine's disk. HostOptions describes `room_bytes_min`."""
 
     def __init__(self, engine: Engine, *, room_bytes_min: int) -> None:
         self._engine = engine
         self._room_bytes_min = room_bytes_min
-        self._totals = ReservedTotals()
+        self._totals = ClaimedTotals()
 
-    def share(self, totals: ReservedTotals) -> None:
-        """Joins the other workers on this disk. Call it before the first reservation."""
+    def share(self, totals: ClaimedTotals) -> None:
+        """Joins the other workers on this disk. Call it before the first claim."""
         self._totals = totals
 
     def spare_bytes(self, purpose: Purpose) -> int:
-        """Returns how much can be reserved now, which may be negative. Raises StorageError."""
-        reserved_bytes = self._totals.total(*Purpose)
+        """Returns how much can be claimed now, which may be negative. Raises StorageError."""
+        claimed_bytes = self._totals.total(*Purpose)
         floor_bytes = int(purpose.value * self._room_bytes_min)
-        return self._engine.room_bytes - reserved_bytes - floor_bytes
+        return self._engine.room_bytes - claimed_bytes - floor_bytes
 
     def incoming_bytes(self) -> int:
-        """Returns the reserved space that will stay occupied, and that new records cannot have."""
+        """Returns the claimed space that will stay occupied, and that new records cannot have."""
         return self._totals.total(Purpose.CATCH_UP, Purpose.MOVE)
 
     def reserve_bytes(self) -> int:
@@ -109,21 +113,30 @@ class SpaceAccount:
         be consuming them, so they leave a part of it to small partitions."""
         return reserve_bytes > self._room_bytes_min * 3 // 8
 
+    def admits_replication(self, *, has_stopped: bool) -> bool:
+        """Returns whether a follower may store entries of any size. Raises StorageError."""
+        factor = _RESUME_FACTOR if has_stopped else 1
+        return self._engine.room_bytes >= factor * self._room_bytes_min
+
+    def admits_urgent_entries(self) -> bool:
+        """Returns whether a follower may store the entries that free space. Raises StorageError."""
+        return self._engine.room_bytes >= self._room_bytes_min // 2
+
     def used_bytes(self) -> int:
         """Returns the size of the engine's data, including what it has yet to flush."""
         engine = self._engine
         return engine.stored_bytes() + max(0, engine.disk_free_bytes() - engine.room_bytes)
 
     @contextmanager
-    def reserve(self, size_bytes: int, purpose: Purpose) -> Iterator[Reservation]:
+    def claim(self, size_bytes: int, purpose: Purpose) -> Iterator[Claim]:
         """Holds space until the block ends. Raises NotEnoughSpace or StorageError."""
-        reservation = Reservation(purpose, size_bytes, self._totals)
+        claim = Claim(purpose, size_bytes, self._totals)
         # Adding before checking keeps two workers from taking the same space.
         self._totals.add(purpose, size_bytes)
         try:
             left_bytes = self.spare_bytes(purpose)
             if left_bytes < 0:
                 raise NotEnoughSpace(size_bytes, left_bytes + size_bytes)
-            yield reservation
+            yield claim
         finally:
-            reservation.wrote(reservation.size_bytes)
+            claim.wrote(claim.size_bytes)

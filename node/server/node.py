@@ -43,7 +43,7 @@ from cluster.interfaces import (
     Transport,
 )
 from cluster.peer_server import PeerServer
-from cluster.space import ReservedTotals
+from cluster.space import ClaimedTotals
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
@@ -130,7 +130,7 @@ class Supervision(Protocol):
 
     is_retiring: bool
     lock: int  # This descriptor holds the lock of the node's data directory.
-    reserved: ReservedTotals
+    claimed: ClaimedTotals
 
     def attach(self, node: Node | None) -> None:
         """Names the Node that the process runs now."""
@@ -201,7 +201,7 @@ class Node:
         )
         broker = self.broker = self._broker(folder, identity)
         if self._supervision is not None:
-            broker.cluster.space.share(self._supervision.reserved)
+            broker.cluster.space.share(self._supervision.claimed)
         _name_from_catalog(config, broker)
         watch = self._disk_watch(folder, broker)
         services = self.services = self._services(folder, broker, watch)

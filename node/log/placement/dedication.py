@@ -29,7 +29,7 @@ from node.store.metadata.shared.moving import exceeded_limit, refuse_move, stayi
 from node.store.metadata.topics.commands import AlterTopic, TopicAltered
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.replication import pending_factor
-from node.store.shared.move_space import reserve_move
+from node.store.shared.move_space import claim_move_space
 from quorumq.v1.admin_pb2 import TopicConfig
 
 logger = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ async def dedicate(
         await poll_until(may_begin, QUICK_RETRY_S, Deadline(deadline.left_s() / 2))
         if current().is_shared and (host := catalog.host_group(topic.group_ids[0])) is not None:
             check_dedication(catalog, current())
-            await reserve_move(cluster, topic, host)
+            await claim_move_space(cluster, topic, host)
         await access.command(begin_command, Done, deadline)
     if not await poll_until(lambda: not current().founders, QUICK_RETRY_S, deadline):
         text = (

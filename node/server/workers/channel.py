@@ -27,7 +27,7 @@ class Assignment:
     config: NodeConfig
     is_retiring: bool
     lock_descriptor: int
-    space_descriptor: int  # See reserved_space.py.
+    space_descriptor: int  # See claimed_space.py.
     peers_descriptor: int  # Connections to the peer port arrive on this socket.
 
 

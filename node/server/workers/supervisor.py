@@ -30,7 +30,7 @@ from node.base.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
 from node.server.tls_setup import load_tls
-from node.server.workers import directories, ports, reserved_space
+from node.server.workers import claimed_space, directories, ports
 from node.server.workers.channel import NodeReadiness, Roster
 from node.server.workers.metrics import NodePages, combine, cumulative
 from node.server.workers.process import HUNG_AFTER_TICKS, TICK_S, Slot, WorkerProcess, reap_orphans
@@ -59,7 +59,7 @@ async def supervise(config: NodeConfig) -> int:
     async with contextlib.AsyncExitStack() as resources:
         lock = lock_folder(config.data_dir)
         resources.callback(os.close, lock)
-        space = reserved_space.create()
+        space = claimed_space.create()
         resources.callback(os.close, space)
         return await Supervisor(config, lock, space).run(resources)
 
@@ -74,7 +74,7 @@ class Supervisor:
     def __init__(self, config: NodeConfig, lock: int, space: int) -> None:
         self._config = config
         self._lock = lock  # The descriptor that locks the data directory. Workers inherit it.
-        self._space = space  # See reserved_space.py.
+        self._space = space  # See claimed_space.py.
         self._slots: dict[int, Slot] = {}  # by worker number
         self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
         self._worker_tasks = TaskGroup("workers", on_failure=self._task_failed)
@@ -182,7 +182,7 @@ class Supervisor:
         slot.process = process
         code = await process.run(self._reconcile)
         slot.process = None
-        reserved_space.totals_of(self._space, slot.config.worker).clear()
+        claimed_space.totals_of(self._space, slot.config.worker).clear()
         self._ended_counters = combine((*self._ended_counters, *cumulative(process.families)))
         self._reconcile()
         if process.failure is not None:

@@ -19,7 +19,7 @@ from node.base import startup
 from node.base.background.timing import QUICK_RETRY_S, retry
 from node.server import node as server
 from node.server.observability import logs
-from node.server.workers import reserved_space, scheduling
+from node.server.workers import claimed_space, scheduling
 from node.server.workers.channel import (
     Assignment,
     Channel,
@@ -74,7 +74,7 @@ class _SupervisorLink:
     def __init__(self, channel: Channel, assignment: Assignment, tasks: TaskGroup) -> None:
         self.is_retiring = assignment.is_retiring
         self.lock = assignment.lock_descriptor
-        self.reserved = reserved_space.totals_of(
+        self.claimed = claimed_space.totals_of(
             assignment.space_descriptor, assignment.config.worker
         )
         self._channel = channel

@@ -1,7 +1,7 @@
-"""Reserves the disk space for moving a shared topic to a Raft group of its own.
+"""Claims the disk space for moving a shared topic to a Raft group of its own.
 
 A move cannot go back, and its topic has no leader until most replicas have copied it. The nodes
-therefore reserve the space before the move begins, and hold it until their copies take it over.
+therefore claim the space before the move begins, and hold it until their copies take it over.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 
-from cluster.api import Cluster, NotEnoughSpace, PeerError, Purpose, Reservation, peer_method
+from cluster.api import Claim, Cluster, NotEnoughSpace, PeerError, Purpose, peer_method
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import CorruptRow
 from node.base.rpc.errors import RequestRefused
@@ -20,14 +20,14 @@ from node.store.replica.local import LocalReplicas
 from node.store.replica.shared_store import SharedStore
 from node.v1.shared_pb2 import MoveSpaceRequest, MoveSpaceResponse
 
-_RESERVE = peer_method("move.reserve", MoveSpaceRequest, MoveSpaceResponse)
+_CLAIM = peer_method("move.claim", MoveSpaceRequest, MoveSpaceResponse)
 _TIMEOUT_S = 2.0
-_HOLD_S = 30.0  # A move that has not begun by then loses its reservation.
-UNRESERVED_BYTES_MAX = 1 << 20  # A topic of this size can move even on a full disk.
+_HOLD_S = 30.0  # A move that has not begun by then loses its claim.
+UNCLAIMED_BYTES_MAX = 1 << 20  # A topic of this size can move even on a full disk.
 
 
-async def reserve_move(cluster: Cluster, topic: Topic, host: CatalogGroup) -> None:
-    """Reserves space on the nodes of the topic's shared group, `host`. Raises RequestRefused if
+async def claim_move_space(cluster: Cluster, topic: Topic, host: CatalogGroup) -> None:
+    """Claims space on the nodes of the topic's shared group, `host`. Raises RequestRefused if
     those that lack it leave no majority. A minority catches up after the move."""
     leader_id, _ = cluster.leader_of(host.group_id) or (0, 0)
     # The leader is asked first, because a follower may not have the whole backlog yet.
@@ -37,7 +37,7 @@ async def reserve_move(cluster: Cluster, topic: Topic, host: CatalogGroup) -> No
     refusals: list[str] = []
     for node_id in filter(cluster.is_alive, node_ids):
         # A node of an earlier release does not answer, and tries the copy in any case.
-        response = await cluster.calls.try_ask(node_id, _RESERVE, request, _TIMEOUT_S)
+        response = await cluster.calls.try_ask(node_id, _CLAIM, request, _TIMEOUT_S)
         response = response or MoveSpaceResponse()
         request.size_bytes = request.size_bytes or response.size_bytes
         if response.refusal:
@@ -48,19 +48,19 @@ async def reserve_move(cluster: Cluster, topic: Topic, host: CatalogGroup) -> No
         return
     request.releases = True
     for node_id in willing:
-        await cluster.calls.try_ask(node_id, _RESERVE, request, _TIMEOUT_S)
+        await cluster.calls.try_ask(node_id, _CLAIM, request, _TIMEOUT_S)
     text = f"{topic.name} cannot be copied to a Raft group of its own: {'; '.join(refusals)}"
     raise RequestRefused("DISK_FULL", text, retriable=False)
 
 
 class MoveSpace:
-    """Holds this node's reservations, by topic number."""
+    """Holds this node's claims, by topic number."""
 
     def __init__(self, cluster: Cluster, replicas: LocalReplicas) -> None:
         self._account = cluster.space
         self._replicas = replicas
         self._held: dict[int, ExitStack] = {}
-        cluster.calls.serve(_RESERVE, self._serve)
+        cluster.calls.serve(_CLAIM, self._serve)
 
     async def _serve(self, request: MoveSpaceRequest) -> MoveSpaceResponse:
         number = request.number
@@ -69,11 +69,11 @@ class MoveSpace:
         if request.releases or host is None or not isinstance(host.store, SharedStore):
             return MoveSpaceResponse()
         if number in host.store.sealed:
-            return MoveSpaceResponse()  # The request is late, and the copy reserves for itself.
+            return MoveSpaceResponse()  # The request is late, and the copy claims for itself.
         held = ExitStack()
         try:
             size = request.size_bytes or self._copy_bytes(host.store, number)
-            held.enter_context(self._reserve(size, Purpose.MOVE))
+            held.enter_context(self._claim(size, Purpose.MOVE))
         except NotEnoughSpace as error:
             return MoveSpaceResponse(size_bytes=size, refusal=str(error))
         except CorruptRow as error:
@@ -83,23 +83,21 @@ class MoveSpace:
         self._held[number] = held
         return MoveSpaceResponse(size_bytes=size)
 
-    def for_copy(
-        self, shared: SharedStore, number: int
-    ) -> AbstractContextManager[Reservation | None]:
-        """Reserves the space of a sealed instance, unless it is small. Its topic has no leader now,
+    def for_copy(self, shared: SharedStore, number: int) -> AbstractContextManager[Claim | None]:
+        """Claims the space of a sealed instance, unless it is small. Its topic has no leader now,
         so the copy is as urgent as a catch-up. Raises NotEnoughSpace or CorruptRow."""
         self._release(number)
-        return self._reserve(self._copy_bytes(shared, number), Purpose.CATCH_UP)
+        return self._claim(self._copy_bytes(shared, number), Purpose.CATCH_UP)
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the disk has filled in spite of the reservations."""
+        """Whether the disk has filled in spite of the claims."""
         return self._account.spare_bytes(Purpose.CATCH_UP) + self._account.incoming_bytes() < 0
 
-    def _reserve(self, size: int, purpose: Purpose) -> AbstractContextManager[Reservation | None]:
-        if size <= UNRESERVED_BYTES_MAX:
+    def _claim(self, size: int, purpose: Purpose) -> AbstractContextManager[Claim | None]:
+        if size <= UNCLAIMED_BYTES_MAX:
             return nullcontext()
-        return self._account.reserve(size, purpose)
+        return self._account.claim(size, purpose)
 
     def _release(self, number: int) -> None:
         if (held := self._held.pop(number, None)) is not None:

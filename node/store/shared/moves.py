@@ -18,7 +18,7 @@ from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
 from itertools import count
 
-from cluster.api import Cluster, ControllerUnavailable, NotEnoughSpace, Reservation
+from cluster.api import Claim, Cluster, ControllerUnavailable, NotEnoughSpace
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import (
     CheckpointMeta,
@@ -112,9 +112,9 @@ class Moves:
                 continue
             assert isinstance(source.store, SharedStore)
             try:
-                with self._space.for_copy(source.store, topic.number) as reservation:
+                with self._space.for_copy(source.store, topic.number) as claim:
                     async with self._copy_slots:
-                        last_batch = await self._copy(topic, source, reservation)
+                        last_batch = await self._copy(topic, source, claim)
             except NotEnoughSpace as error:
                 if not has_lacked_space:
                     logger.warning("the move of %s waits: %s", topic.name, error)
@@ -141,7 +141,7 @@ class Moves:
         return host if topic.number in host.store.sealed else None
 
     async def _copy(
-        self, topic: Topic, source: LocalReplica, reservation: Reservation | None
+        self, topic: Topic, source: LocalReplica, claim: Claim | None
     ) -> WriteBatch | None:
         """Returns the batch that completes the replica, or None if the copy was abandoned."""
         # Seed reads the stored state, which includes the seal only after a checkpoint.
@@ -163,8 +163,8 @@ class Moves:
                 await poll_until(lambda: self._engine.pressure < 1.0, RETRY_S)
                 if self._catalog.topic(topic.number) is None:
                     return None
-                if reservation is not None:
-                    reservation.wrote(written_bytes)
+                if claim is not None:
+                    claim.wrote(written_bytes)
                     if self._space.is_exhausted:
                         return None  # While it waited, its snapshot would keep all deleted data.
             return seed.last_batch

@@ -104,26 +104,27 @@ class DiskWatch:
         return self._forecast.time_to_fill_ms(self.free_bytes - self.disk_free_bytes_min)
 
     async def run(self) -> None:
-        """Polls in two tasks, because the disk can fill during a handover, which takes seconds."""
+        """Polls in separate tasks, because the disk can fill or stall during a handover."""
         async with TaskGroup("disk watch") as tasks:
             tasks.start(_poll(self.check_space), name="room")
+            tasks.start(_poll(self.hand_over_if_full), name="handover")
             tasks.start(_poll(self.check_latency), name="speed")
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
         self._forecast.add(asyncio.get_running_loop().time(), self.free_bytes)
-        unreserved_bytes = self.free_bytes - self.space.incoming_bytes()
-        if not self.full and unreserved_bytes < self.disk_free_bytes_min:
+        unclaimed_bytes = self.free_bytes - self.space.incoming_bytes()
+        if not self.full and unclaimed_bytes < self.disk_free_bytes_min:
             self.full = True
             self.set_disk_full(True, self.space.reserve_bytes())
             self.set_avoids_leadership(True)
             logger.error(
                 "the disk has %d bytes free, less than %d: this node refuses records",
-                unreserved_bytes,
+                unclaimed_bytes,
                 self.disk_free_bytes_min,
             )
             self._handover_at = 0.0
-        elif self.full and unreserved_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
+        elif self.full and unclaimed_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
             self.set_disk_full(False, 0)
             logger.warning(
@@ -133,16 +134,18 @@ class DiskWatch:
         elif self.full:
             self.set_disk_full(True, self.space.reserve_bytes())
 
+    async def hand_over_if_full(self) -> None:
+        now = asyncio.get_running_loop().time
+        if self.full and now() >= self._handover_at:
+            await self.hand_over()
+            self._handover_at = now() + _HANDOVER_INTERVAL_S
+
     async def check_latency(self) -> None:
         """Hands over the leaderships after a run of slow flushes, and then avoids leadership until
         the cooldown ends. Each further slow flush restarts the cooldown."""
         self._log_stall()
-        loop = asyncio.get_running_loop()
-        if self.full and loop.time() >= self._handover_at:
-            await self.hand_over()  # `check_space` goes on reporting the reserve meanwhile.
-            self._handover_at = loop.time() + _HANDOVER_INTERVAL_S
         flushes, mean_ms = self._disk.flush_mean_ms()
-        now = loop.time()
+        now = asyncio.get_running_loop().time()
         has_slow_flush = mean_ms >= self.flush_slow_ms and flushes > self._flushes_before_slow
         if self._is_slow() and has_slow_flush:
             self._slow_until = now + _SLOW_COOLDOWN_S

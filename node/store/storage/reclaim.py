@@ -8,7 +8,7 @@ takes two kinds of step:
    returns this way, and no large value is rewritten.
 2. It rewrites the oldest blob files if they hold enough garbage among their live values.
 
-Each step needs space before it frees any, and exhausting the disk would stop the node. It reserves
+Each step needs space before it frees any, and exhausting the disk would stop the node. It claims
 that space first, and what one step frees lets the next do more.
 
 Pages, the on-disk state of the catalog and of shared groups, count as live data too. Every scan
@@ -276,7 +276,7 @@ class Reclaimer:
     @contextmanager
     def _step(self, needed_bytes: int) -> Iterator[None]:
         before = self._files.stored_bytes()
-        with self.space.reserve(needed_bytes, Purpose.COMPACTION):
+        with self.space.claim(needed_bytes, Purpose.COMPACTION):
             yield
         after = self._files.stored_bytes()
         if before - after >= _GARBAGE_BYTES_MIN:

@@ -14,7 +14,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.group import Group
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, PeerError
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
-from cluster.space import Purpose, Reservation
+from cluster.space import Claim, Purpose
 from cluster.tasks import TaskGroup
 from cluster.v1.calls_pb2 import RecoveryRequest
 from node.partition.cleanup.holes import Hole
@@ -209,7 +209,7 @@ def fetch_from(sender: Sender, group: Group, tasks: TaskGroup) -> None:
         CatchUps(host.transfers, {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
-        reserve=lambda _group_id, size: nullcontext(Reservation(Purpose.CATCH_UP, size)),
+        claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
         checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=host.peers.node_of,
         installed=host._want,

@@ -4,7 +4,7 @@ import pytest
 
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared import apply
-from node.store.shared.move_space import reserve_move
+from node.store.shared.move_space import claim_move_space
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.simulation.api.adapters import with_api
 from tests.simulation.policies.harness import set_policy
@@ -29,7 +29,7 @@ def leave_room(cluster, mib, *node_ids):
         cluster.nodes[node_id].engine.room_bytes = mib * MIB
 
 
-def reserved(cluster):
+def claimed(cluster):
     return sum(broker.cluster.space.incoming_bytes() for broker in cluster.brokers())
 
 
@@ -44,7 +44,7 @@ async def test_a_move_needs_space_on_a_majority(cluster):
     with pytest.raises(RequestRefused, match=r"on node 3 it needs 3 MiB .* lacks 2 MiB"):
         await move(cluster)
     assert topic_of(cluster, "default/q0").is_shared
-    assert not reserved(cluster)
+    assert not claimed(cluster)
 
     leave_room(cluster, 5, 2)
     await move(cluster)
@@ -55,18 +55,18 @@ async def test_a_move_needs_space_on_a_majority(cluster):
 
     await cluster.until(lambda: offsets() == [len(BODIES)] * 3, "three replicas")
     assert await queue.values() == BODIES
-    assert not reserved(cluster)
+    assert not claimed(cluster)
 
 
 @with_api(nodes=1, host=HOST)
-async def test_a_repeated_reservation_counts_once_and_expires(cluster):
+async def test_a_repeated_claim_counts_once_and_expires(cluster):
     queue = await backlog(cluster)
     (broker,) = cluster.brokers()
     host = broker.catalog.host_group(queue.group_id)
     for _ in range(2):
-        await reserve_move(broker.cluster, topic_of(cluster, "default/q0"), host)
-    assert 2 * MIB < reserved(cluster) < 3 * MIB
-    await cluster.until(lambda: not reserved(cluster), "the expiry", within_s=60)
+        await claim_move_space(broker.cluster, topic_of(cluster, "default/q0"), host)
+    assert 2 * MIB < claimed(cluster) < 3 * MIB
+    await cluster.until(lambda: not claimed(cluster), "the expiry", within_s=60)
 
 
 @with_api(nodes=1, host=HOST)

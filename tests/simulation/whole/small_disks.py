@@ -4,7 +4,7 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import partial
 
-from cluster.space import ReservedTotals
+from cluster.space import ClaimedTotals
 from cluster.worker_address import WORKER_ID_STEP
 from node.base.config import WORKERS_MAX
 from node.store.storage.disk_watch import DiskWatch
@@ -19,7 +19,7 @@ class SmallDisk:
     def __init__(self):
         self._total_bytes = 1 << 40
         self._engines = {}  # by node id
-        self._reserved = memoryview(bytearray(WORKERS_MAX * ReservedTotals.BYTES_PER_WORKER))
+        self._claimed = memoryview(bytearray(WORKERS_MAX * ClaimedTotals.BYTES_PER_WORKER))
 
     def attach(self, node_id, engine):
         self._engines[node_id] = engine
@@ -27,7 +27,7 @@ class SmallDisk:
 
     def watch(self, broker):
         worker = broker.me.node_id // WORKER_ID_STEP
-        broker.cluster.space.share(ReservedTotals(self._reserved, worker))
+        broker.cluster.space.share(ClaimedTotals(self._claimed, worker))
         watch = DiskWatch(
             self,
             disk_free_bytes_min=FREE_BYTES_MIN,

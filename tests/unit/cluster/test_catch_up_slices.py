@@ -19,7 +19,7 @@ from cluster.raft.configuration import Configuration
 from cluster.raft.messages import InstallSnapshot
 from cluster.raft.state import RaftOptions
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
-from cluster.space import Purpose, Reservation
+from cluster.space import Claim, Purpose
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
 from node.partition.commands import Append
@@ -174,7 +174,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
         CatchUps(Transfers(), {}),
         fetched_max=1,
         has_room=lambda _group_id: True,
-        reserve=lambda _group_id, size: nullcontext(Reservation(Purpose.CATCH_UP, size)),
+        claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
         checkpoint=lambda _group, _freezing: asyncio.sleep(0),
         node_of=lambda _replica_id: 1,
         installed=lambda _group: installed.set(),

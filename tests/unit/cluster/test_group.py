@@ -15,7 +15,7 @@ from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.errors import NotLeader, RaftRefused
 from cluster.raft.messages import InstallSnapshot
 from cluster.snapshot import CatchUpFetcher
-from cluster.space import Purpose, Reservation
+from cluster.space import Claim, Purpose
 from cluster.tasks import TaskGroup
 from cluster.transfers import Transfers
 from cluster.turn import TurnBatch
@@ -145,7 +145,7 @@ async def test_a_replica_need_not_wait_for_the_catch_up_of_the_one_it_replaces()
             CatchUps(Transfers(), harness.groups),
             fetched_max=2,
             has_room=lambda _group_id: True,
-            reserve=lambda _group_id, size: nullcontext(Reservation(Purpose.CATCH_UP, size)),
+            claim=lambda _group_id, size: nullcontext(Claim(Purpose.CATCH_UP, size)),
             checkpoint=lambda _group, _freezing: asyncio.sleep(0),
             node_of=lambda replica_id: replica_id,
             installed=lambda _group: None,

@@ -169,7 +169,9 @@ async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatc
     monkeypatch.setattr(timetable, "TIMES_KEPT", random.choice((1, 256)))
     q = declared(tmp_path, priority_max=2)
     sizes = ReadyBytes(q.queue, q.reader)
-    live, leased, due_ms = {}, [], {}
+    live = {}
+    leased = []
+    due_ms = {}
 
     def has_expired(offset):
         stored_ms, record = live[offset]

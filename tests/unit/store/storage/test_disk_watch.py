@@ -21,6 +21,7 @@ SLOW_MS = 1_500
 
 async def check(watch):
     await watch.check_space()
+    await watch.hand_over_if_full()
     await watch.check_latency()
 
 
@@ -209,7 +210,7 @@ def test_records_cannot_take_the_space_that_a_copy_will_fill(purpose, is_full):
     async def scenario(_):
         harness = Harness()
         harness.disk.free = 2 * FREE_MIN
-        with harness.space.reserve(FREE_MIN + 1, purpose):
+        with harness.space.claim(FREE_MIN + 1, purpose):
             await check(harness.watch)
             assert harness.watch.full is is_full
         await check(harness.watch)

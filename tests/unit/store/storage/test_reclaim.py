@@ -188,7 +188,7 @@ async def test_thinly_spread_garbage_stays_until_the_disk_is_full(store):
 async def test_a_step_waits_for_space_that_another_task_has_reserved(store, caplog):
     await store.fill(4)
     store.trim(store.logs[0], 1)
-    with store.space.reserve(20 * MIB, Purpose.MOVE):
+    with store.space.claim(20 * MIB, Purpose.MOVE):
         store.leave_free(10 * MIB)
         await store.reclaim()
         assert "and lacks 11 MiB" in caplog.text

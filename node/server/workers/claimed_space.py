@@ -1,0 +1,22 @@
+"""Provides the shared memory in which the workers of a node sum their disk claims."""
+
+from __future__ import annotations
+
+import mmap
+import os
+
+from cluster.space import ClaimedTotals
+from node.base.config import WORKERS_MAX
+
+_SIZE = WORKERS_MAX * ClaimedTotals.BYTES_PER_WORKER
+
+
+def create() -> int:
+    """Returns a descriptor for the workers to inherit. It takes no disk space."""
+    descriptor = os.memfd_create("claimed-space")
+    os.ftruncate(descriptor, _SIZE)
+    return descriptor
+
+
+def totals_of(descriptor: int, worker: int) -> ClaimedTotals:
+    return ClaimedTotals(memoryview(mmap.mmap(descriptor, _SIZE)), worker)
