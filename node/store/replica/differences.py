@@ -306,9 +306,19 @@ class _Incoming:
         index = _index(self._checkpoints, self._engine, number)
         for first, end in trimmed_ranges(machine):
             if offsets := index.whole_batches(first, end):
-                deletions = self._delete(batch, *_batch_names(number, offsets.start, offsets.stop))
-                self._count(deletions * _DELETION_BYTES)
+                self._delete_batches(batch, number, offsets)
             yield
+
+    def _delete_batches(self, batch: WriteBatch, number: int, offsets: range) -> None:
+        """Changes to range deletions once the write is large, since it has no room for every key
+        of a backlog that was consumed out of order."""
+        key = self._checkpoints.page_key
+        for begin, end in _batch_names(number, offsets.start, offsets.stop):
+            if self._last_batch_bytes < LAST_BATCH_BYTES_MAX // 8:
+                self._count(self._delete(batch, (begin, end)) * _DELETION_BYTES)
+            else:
+                batch.delete_range(key(begin), key(end))
+                self._count(_PAGE_BYTES)
 
     def _delete_unfetched(self, begin: bytes, end: bytes) -> Iterator[None]:
         while pages := list(islice(self._checkpoints.scan_pages(begin, end), _PAGES_PER_STEP)):

@@ -151,6 +151,26 @@ async def test_a_complete_copy_takes_its_place(cluster, *, streams, monkeypatch,
     assert streams.data.count(b"<kept>") == 8
 
 
+@with_api(host=NO_TAIL)
+async def test_scattered_trims_need_no_complete_copy(cluster, *, streams, monkeypatch):
+    monkeypatch.setattr(differences, "LAST_BATCH_BYTES_MAX", 16_000)
+    (queue,) = (await parked_queues(cluster, {})).queues
+    for _ in range(5):
+        await queue.publish(b"<kept>", delay_ms=3_000_000)
+        for _ in range(15):
+            await queue.publish(b"<gone>" + bytes(3_000))
+    await queue.publish(b"last")
+    node = await stop_follower(cluster)
+    await queue.drain()
+    await cluster.until(lambda: not stored(cluster.nodes[1], b"gone"), "trims")
+    await asyncio.sleep(3)
+    node.start()
+    await check_follower(cluster, {queue: []})
+    assert streams.data
+    assert b"<kept>" not in streams.data
+    assert not stored(node, b"gone")
+
+
 @pytest.mark.parametrize("rounds", [0, 2])
 @exhaustive
 @with_api(host=NO_TAIL)
