@@ -31,7 +31,7 @@ import rocksdict
 from cluster.interfaces import BlobFile, CorruptRow, LostDurableData, StorageError, WriteBatch
 from node.store.storage import wal
 from node.store.storage.durability import DurableMark, Flusher
-from node.store.storage.engine_compaction import Compactor
+from node.store.storage.engine_compaction import Compactor, unlisted_files
 from node.store.storage.engine_options import (
     COMPACTION_WRITE_BUFFERS,
     LEVEL_ZERO_FILES_MAX,
@@ -390,6 +390,19 @@ class RocksEngine:
         except Exception as error:
             return self._poisoned(f"{what} failed: {error}")
         return None
+
+
+def delete_unfinished_files(path: Path, *, mark_path: Path, settings: EngineSettings) -> None:
+    """Deletes what an interrupted compaction has left in a closed engine, which may fill the disk.
+
+    RocksDB does that only after a recovery, which needs space itself. Raises StorageError, and
+    deletes nothing, if the engine is damaged.
+    """
+    mark = _open_mark(mark_path)
+    mark.close()
+    _ensure_prefix(path, settings, mark.number)
+    for file in unlisted_files(_open_database(path, settings, open_tables), path):
+        file.unlink()
 
 
 def _preserve_wal_files(path: Path) -> Path:

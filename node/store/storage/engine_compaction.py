@@ -124,6 +124,18 @@ class Compactor:
         self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
 
 
+def unlisted_files(database: rocksdict.Rdict, path: Path) -> list[Path]:
+    """Returns the tables and blob files that a read-only database does not use. It returns none
+    if a listed file is missing, since the list cannot be trusted then."""
+    blob_files = _blob_files((database.property_value("rocksdb.sstables") or "").splitlines())
+    if len(blob_files) != database.property_int_value("rocksdb.num-blob-files"):
+        return []
+    listed = {path / f"{file.number:06}.blob" for file in blob_files}
+    listed.update(path / Path(table["name"]).name for table in database.live_files())
+    present = {*path.glob("[0-9]*.blob"), *path.glob("[0-9]*.sst")}
+    return sorted(present - listed) if listed <= present else []
+
+
 def _blob_files(listing: list[str]) -> list[BlobFile]:
     files = []
     for line in listing:

@@ -47,7 +47,7 @@ from node.base.system_calls import allocate, birth_time_ns
 from node.store.storage import data_key
 from node.store.storage.data_key import DataKey
 from node.store.storage.durability import has_legacy_layout, sync_directory, write_durably
-from node.store.storage.engine import EngineSettings, RocksEngine
+from node.store.storage.engine import EngineSettings, RocksEngine, delete_unfinished_files
 from node.store.storage.page_tree import hide_names
 
 _log = logging.getLogger(__name__)
@@ -398,6 +398,11 @@ class DataFolder:
             return
         if free < least:
             free += self.release_ballast()
+            with contextlib.suppress(StorageError):  # Opening the engine deals with damage.
+                delete_unfinished_files(
+                    self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
+                )
+            free = max(free, self.disk_free_bytes())
         if free < ROOM_TO_OPEN_BYTES:
             raise NoDiskRoom(
                 f"{self.path} has {free} bytes of disk room, and to open it takes"
