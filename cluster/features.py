@@ -142,3 +142,4 @@ IGNORED_SETTINGS: Final = 27  # The event log names a setting without effect onc
 DERIVED_RECOVERIES: Final = 27  # The catalog learns of its own forced recovery from its log.
 OWED_LETTERS: Final = 27  # A queue records where its waiting dead letters have yet to arrive.
 SHARED_EXPIRIES: Final = 27  # A row of a queue has only the earliest expiry of its records.
+REFUSED_ROWS: Final = 27  # A mirror does not follow a move for which its cluster lacks the space.

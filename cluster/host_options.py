@@ -29,7 +29,7 @@ class HostOptions:
     turn_bytes_max          bytes written or read while a turn collects, and a quarter as many while
                             it applies; the remaining groups wait for the next turn
     room_bytes_min          available disk space below which a node accepts only the controller's
-                            entries and, down to half of this value, certain others (intake.py)
+                            entries and those that free space (intake.py)
     catch_ups_max           concurrent checkpoint fetches, and likewise concurrent ones served
     catch_up_chunk_bytes    entries or segments in one catch-up message
     transfer_bytes_per_s    limit on catch-ups and uploads unless the catalog has one; 0 is none

@@ -6,7 +6,7 @@ resends. The node thus keeps voting and sending heartbeats, whereas a failed wri
 Some entries must pass, or a full disk could never be freed. The controller's always do, because
 they order deletions. While half of `room_bytes_min` remains, so do small appends, such as a shorter
 retention, and those of a group that has no quorum without this disk. The leader of such a group
-rejects records.
+rejects records, so its settlements and trims pass until the disk is almost exhausted.
 """
 
 from __future__ import annotations
@@ -21,11 +21,9 @@ from cluster.group import Group
 from cluster.interfaces import Engine
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries
-from cluster.space import Claim, NotEnoughSpace, Purpose, SpaceAccount
+from cluster.space import SMALL_APPEND_BYTES, Claim, NotEnoughSpace, Purpose, SpaceAccount
 
 logger = logging.getLogger(__name__)
-
-_SMALL_APPEND_BYTES = 4 << 10
 
 
 class Intake:
@@ -65,13 +63,11 @@ class Intake:
         if self._unchecked_bytes > 0:
             return True
         if self._has_room(group.group_id):
-            self._unchecked_bytes = 0 if self._is_full else _SMALL_APPEND_BYTES
+            self._unchecked_bytes = 0 if self._is_full else SMALL_APPEND_BYTES
             return True
         size = sum(entry.size for entry in message.entries)
-        is_needed = size <= _SMALL_APPEND_BYTES or self._peers.need_full_disk(
-            group.configuration.voters
-        )
-        if is_needed and self._space.admits_urgent_entries():
+        is_needed = self._peers.need_full_disk(group.configuration.voters)
+        if self._space.admits_urgent_append(size, is_needed=is_needed):
             return True
         self._note_refusal(group.group_id)
         return False

@@ -17,6 +17,8 @@ from enum import Enum
 
 from cluster.interfaces import Engine
 
+SMALL_APPEND_BYTES = 4 << 10
+_SETTLEMENTS_BYTES = 256 << 10  # A larger append is taken for missed records.
 _MIB = 1 << 20
 # Hysteresis, so that the space that compactions borrow does not stop replication again.
 _RESUME_FACTOR = 1.25
@@ -118,9 +120,19 @@ class SpaceAccount:
         factor = _RESUME_FACTOR if has_stopped else 1
         return self._engine.room_bytes >= factor * self._room_bytes_min
 
-    def admits_urgent_entries(self) -> bool:
-        """Returns whether a follower may store the entries that free space. Raises StorageError."""
-        return self._engine.room_bytes >= self._room_bytes_min // 2
+    def admits_urgent_append(self, size_bytes: int, *, is_needed: bool) -> bool:
+        """Returns whether a follower that has stopped replicating stores an append nevertheless.
+        `is_needed` means that its group has no quorum otherwise. Raises StorageError."""
+        room_bytes = self._engine.room_bytes
+        if room_bytes >= self._room_bytes_min // 2:
+            return is_needed or size_bytes <= SMALL_APPEND_BYTES
+        has_room = room_bytes >= self._room_bytes_min // 16
+        return has_room and is_needed and size_bytes <= _SETTLEMENTS_BYTES
+
+    def savable_bytes(self) -> int:
+        """Returns how much a task that does not fit yet may claim. That makes the node reject
+        records, but leaves it half of its reserve. Raises StorageError."""
+        return max(0, self.spare_bytes(Purpose.CATCH_UP) - self._room_bytes_min // 2)
 
     def used_bytes(self) -> int:
         """Returns the size of the engine's data, including what it has yet to flush."""

@@ -14,11 +14,12 @@ import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol, runtime_checkable
 
 from google.protobuf.message import DecodeError
 
+from cluster import features
 from cluster.api import RaftRefused, peer_method
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.tls.mirror_login import tls_context
@@ -38,6 +39,7 @@ from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica
+from node.store.shared.move_space import claim_move_space
 from node.v1 import mirror_feed_pb2 as own
 from node.v1.backup_pb2 import BackupPlace
 from quorumq.v1 import mirrors_pb2 as pb
@@ -270,7 +272,9 @@ class MirrorRun:
                 if page.is_full:
                     await self._submit_rows(page, None, next_producer_id)
                     page = _Page()
-                page.add(row, self._new_partitions(_checked_row(row)))
+                source = _checked_row(row)
+                refusal = await self._claim_space(source)
+                page.add(replace(row, refusal=refusal), self._new_partitions(source))
             await self._submit_rows(page, position, next_producer_id)
 
     async def keep_drained(self, subscription: int) -> None:
@@ -313,6 +317,23 @@ class MirrorRun:
             group_settings=shared.group_settings,
         )
         await self.context.submit(command)
+
+    async def _claim_space(self, row: object) -> str:
+        """Claims the space for following the move of a topic. Returns the refusal, if any."""
+        catalog = self.context.catalog
+        if not isinstance(row, Topic) or row.is_shared:
+            return ""
+        copy = self.copy_of(row.topic_id)
+        if copy is None or not copy.is_shared or copy.created_at_ms != row.created_at_ms:
+            return ""
+        host = catalog.host_group(copy.group_ids[0])
+        if host is None or catalog.counters.machine_version < features.REFUSED_ROWS:
+            return ""
+        try:
+            await claim_move_space(self.context.cluster, copy, host)
+        except RequestRefused as refused:
+            return f"{problem_of(refused)}; free some and resume the mirror"
+        return ""
 
     def _new_partitions(self, row: object) -> int:
         """Returns how many Raft groups a copied row needs that its copy does not have yet."""

@@ -7,11 +7,12 @@ therefore claim the space before the move begins, and hold it until their copies
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 
 from cluster.api import Claim, Cluster, NotEnoughSpace, PeerError, Purpose, peer_method
 from cluster.controller.model import CatalogGroup
 from cluster.interfaces import CorruptRow
+from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared.moving import staying_voters
 from node.store.metadata.topics.model import Topic
@@ -60,6 +61,7 @@ class MoveSpace:
         self._account = cluster.space
         self._replicas = replicas
         self._held: dict[int, ExitStack] = {}
+        self._saved = ExitStack()  # for whichever waiting copy fits first
         cluster.calls.serve(_CLAIM, self._serve)
 
     async def _serve(self, request: MoveSpaceRequest) -> MoveSpaceResponse:
@@ -87,7 +89,16 @@ class MoveSpace:
         """Claims the space of a sealed instance, unless it is small. Its topic has no leader now,
         so the copy is as urgent as a catch-up. Raises NotEnoughSpace or CorruptRow."""
         self._release(number)
+        self._saved.close()
         return self._claim(self._copy_bytes(shared, number), Purpose.CATCH_UP)
+
+    async def await_space(self) -> None:
+        """Pauses a copy that does not fit, as after a restart, which loses its claim. New records
+        must not take the space that is there meanwhile, or the copy would never fit."""
+        with suppress(NotEnoughSpace):
+            self._saved.enter_context(self._claim(self._account.savable_bytes(), Purpose.CATCH_UP))
+        with self._saved:
+            await asyncio.sleep(SLOW_RETRY_S)
 
     @property
     def is_exhausted(self) -> bool:

@@ -119,7 +119,7 @@ class Moves:
                 if not has_lacked_space:
                     logger.warning("the move of %s waits: %s", topic.name, error)
                 has_lacked_space = True
-                await asyncio.sleep(SLOW_RETRY_S)
+                await self._space.await_space()
                 continue
             except (CorruptRow, ValueError) as error:
                 logger.error("%s cannot be copied from its shared group: %s", topic.name, error)

@@ -1,15 +1,21 @@
 """Checks that a move begins only if it has the disk space to finish."""
 
+import asyncio
+
 import pytest
 
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.shared import apply
 from node.store.shared.move_space import claim_move_space
+from node.store.shared.moves import Moves
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.simulation.api.adapters import with_api
+from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.policies.harness import set_policy
 from tests.simulation.shared.admin import alter, topic_of
 from tests.simulation.shared.copies import parked_queues
+from tests.simulation.whole import small_disks
+from tests.simulation.whole.environment import WholeCluster
 
 pytestmark = pytest.mark.longer
 MIB = 1 << 20
@@ -96,3 +102,50 @@ async def test_a_policy_moves_what_fits_and_the_rest_later(cluster, *, monkeypat
         lambda: not topic_of(cluster, "default/q0").is_shared, "a move", within_s=60
     )
     assert await queue.values() == BODIES
+
+
+@with_api(kind=WholeCluster, nodes=1, prepare=small_disks.install)
+async def test_a_move_gets_freed_space_before_publishers_after_a_restart(cluster, *, monkeypatch):
+    monkeypatch.setattr(apply, "SHARED_GROUPS", 1)
+    moved, other, small = (await parked_queues(cluster, {}, {}, {})).queues
+    for queue in [moved] * 90 + [other] * 30:
+        await queue.publish(BODIES[0])
+    with monkeypatch.context() as patch:
+        patch.setattr(Moves, "_source", lambda *_: None)
+        with pytest.raises(RequestRefused, match="is moving"):
+            await move(cluster)
+        await cluster.nodes[1].crash()
+    (disk,) = cluster.small_disks.values()
+    disk.leave_free(small_disks.FREE_BYTES_MIN + 5 * MIB)
+    cluster.nodes[1].start()
+    await asyncio.sleep(5)
+    assert await other.publish(b"more") == ["DISK_FULL"]
+    assert await small.publish(b"job") == [True]
+    await other.drain()
+    await cluster.until(lambda: not topic_of(cluster, "default/q0").founders, "the move")
+    assert len(await moved.values()) == 90
+    assert not claimed(cluster)
+
+
+@pytest.mark.parametrize("is_promoted", [False, True])
+@two_sites(nodes=1)
+async def test_a_standby_without_space_keeps_its_copy_shared(source, standby, *, is_promoted):
+    await backlog(source.cluster)
+    await standby.mirror()
+    await standby.caught_up()
+    leave_room(standby.cluster, 257, 1)
+    await move(source.cluster)
+    await source.client.routing.declare_queue("later")
+    await asyncio.sleep(20)
+    assert "it needs 3 MiB" in str((await standby.status()).problems)
+    assert standby.catalog.topic_by_name("default/later")
+    if is_promoted:
+        await standby.promote(force=True)
+        assert await standby.drain("q0") == BODIES
+        return
+    await source.client.send("q0", b"after the move")
+    leave_room(standby.cluster, 600, 1)
+    await standby.alter(paused=False)
+    await standby.until(lambda status: not status.problems)
+    await standby.promote()
+    assert await standby.drain("q0") == [*BODIES, b"after the move"]

@@ -251,7 +251,7 @@ async def test_a_partition_that_refuses_records_for_lack_of_room_still_offloads(
     leader = scene.leader_node()
     for node in scene.cluster.nodes.values():
         if node is not leader:
-            node.broker.cluster.host._intake._room_bytes_min = node.engine.room_bytes * 3 // 2
+            node.broker.cluster.space._room_bytes_min = node.engine.room_bytes * 3 // 2
     await scene.client.admin.alter_topic("t", local_retention_bytes=LOCAL_BYTES)
     replicas = scene.cluster.replicas(scene.group_ids[0])
     await scene.until(lambda: all(one.store.local_bytes() <= LOCAL_BYTES for one in replicas), "")

@@ -22,12 +22,14 @@ class PutMirror(CatalogCommand):
 class MirroredRow:
     """Carries a row of the source with the source's ids, or its deletion if `row` is empty.
 
-    `key` is that of keys.py. `topic_id` is set for a subscription.
+    `key` is that of keys.py. `topic_id` is set for a subscription. A row with a `refusal` is not
+    applied, and has that text as its problem.
     """
 
     key: str
     row: bytes = field(default=b"", repr=False)
     topic_id: str = ""
+    refusal: str = ""
 
 
 class CopyRows(CatalogCommand):

@@ -100,6 +100,8 @@ class _RowCopier:
         row = None
         try:
             row = tables.decode_page(incoming.row) if incoming.row else None
+            if incoming.refusal:
+                raise NotCopied(incoming.refusal)
             if kinds.is_definition(row) and confines_copies(tables):
                 self._put_definition(row, incoming)
             elif incoming.row:
