@@ -21,6 +21,10 @@ _RARE_TERMS = (
     ("(replayed)", "replayed"),
     ("(filtered out)", "filtered"),
 )
+DISCARD_ADVICE = (
+    "`quorumq queue purge NAME --dead-letters` or `quorumq subscription purge TOPIC NAME"
+    " --dead-letters` discards waiting dead letters"
+)
 _CAUSE_COLUMNS = tuple((name, name) for name in ("cause", "outcome", "messages", "last"))
 
 
@@ -69,6 +73,8 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
                 f" {account.waiting_dead_letters:,},"
                 f" because {shown(account.dead_letter_wait_reason)}."
             )
+    if any(account.waiting_dead_letters for account in counted.values()):
+        print(f"{DISCARD_ADVICE}.")
     if late := [name for name, account in counted.items() if account.began_late]:
         print(
             f"The counts of {shown_name(shown(late))} began at an upgrade or a salvage, and omit"

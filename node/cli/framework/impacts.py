@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import sys
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
+
+from google.protobuf.message import Message
 
 from node.base.impact_text import described_loss
 from node.cli.framework import failures
 from node.cli.framework.output import Output, as_dict, shown
+from node.cli.framework.session import confirm, run
+from node.protocols.definitions.ordering import planned_call, preview
+from quorumq import Client, QuorumqError
 from quorumq.v1 import policies_pb2 as pb
 
 _IMPACT_COLUMNS = (
@@ -44,3 +49,20 @@ def warn_of_losses(impact: pb.PolicyImpact | None, action: str) -> None:
     if impact.may_delete_data:
         for text in (*impact.warnings, f"{action} {described_loss(impact)}"):
             failures.warn(shown(text))
+
+
+def confirm_deletion(yes: bool, doing: str, question: str, request: Message) -> None:
+    """Works like `confirm`, but first says what the deletion does to other queues."""
+
+    async def warn(client: Client) -> None:
+        with suppress(QuorumqError):  # The deletion reports its own failure.
+            impact = (await preview(client.routing, [planned_call(request)])).impact
+            for text in impact.warnings:
+                failures.warn(shown(text))
+            if impact.warnings:
+                with redirect_stdout(sys.stderr):
+                    print_losses(impact)
+
+    if yes or sys.stdin.isatty():
+        run(warn)
+    confirm(yes, doing, question)

@@ -149,12 +149,22 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-def confirm(yes: bool, doing: str, question: str) -> None:
-    """Asks the user unless --yes was given. Raises click.Abort or click.UsageError."""
-    if not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError(f"{doing} without a terminal needs --yes")
-        click.confirm(shown_name(question), abort=True, err=True)
+def confirm(
+    yes: bool,
+    doing: str,
+    question: str,
+    count: Callable[[Client], Awaitable[int | None]] | None = None,
+) -> None:
+    """Asks the user unless --yes was given. `count` returns how many messages are concerned, if
+    that is known. Raises click.Abort or click.UsageError."""
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise click.UsageError(f"{doing} without a terminal needs --yes")
+    with suppress(failures.CommandFailed):  # The change may need fewer rights than the count.
+        if count is not None and (messages := run(count)) is not None:
+            question += f" ({messages:,} now)"
+    click.confirm(shown_name(question), abort=True, err=True)
 
 
 pairs_option = partial(click.option, multiple=True, metavar="NAME=VALUE")

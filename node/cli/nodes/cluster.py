@@ -13,6 +13,7 @@ import click
 from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
+from node.cli.activity.accounts import DISCARD_ADVICE
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
@@ -193,6 +194,8 @@ async def dead_letter_warnings(client: Client) -> list[str]:
         warnings.append(shown(readable(f"{text}: {one.dead_letter_wait_reason}")))
     if more := len(waiting[_QUEUE_WARNINGS_MAX:]):
         warnings.append(f"the dead letters of at least {more:,} more subscriptions wait")
+    if any(one.dead_letter_wait_reason for one in statistics.subscriptions):
+        warnings.append(DISCARD_ADVICE)
     return warnings
 
 

@@ -24,6 +24,10 @@ from quorumq.v1 import admin_pb2 as pb
 _DELETED_COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
 _FILLING_MS_MAX = 6 * 3_600_000
 _LARGEST_TOPICS = 3
+_SPACE_ADVICE = (
+    "to free disk space, consume a backlog, run `quorumq queue purge NAME` or lower a retention;"
+    " see docs/operate/operations.md#a-full-disk"
+)
 
 
 async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
@@ -43,7 +47,7 @@ async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list
     for name, size in sizes.most_common(_LARGEST_TOPICS):
         if size > 0:
             warnings.append(shown(readable(f"{name} holds {shown_bytes(size)} of disk space")))
-    return warnings
+    return [*warnings, _SPACE_ADVICE]
 
 
 def encryption_state(node: pb.NodeInfo) -> str:

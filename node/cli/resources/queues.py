@@ -16,6 +16,7 @@ from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
 from node.cli.framework.given_names import queue_place
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import confirm_deletion
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import ByteSize, Milliseconds
@@ -276,13 +277,19 @@ def describe(name: str, namespace: str) -> None:
 @yes_option
 def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
     """Discard the ready messages of a queue. Unacknowledged ones stay."""
+
+    async def count(client: Client) -> int | None:
+        queue = await client.routing.get_queue(name, namespace=given["namespace"])
+        if dead_letters:
+            return queue.account.waiting_dead_letters if queue.HasField("account") else None
+        return queue.ready_messages if queue.HasField("ready_messages") else None
+
+    what = "waiting dead letters" if dead_letters else "ready messages"
+    confirm(yes, "purging a queue", f"Discard the {what} of queue {name}?", count)
     if dead_letters:
-        confirm(yes, "purging a queue", f"Discard the waiting dead letters of queue {name}?")
         purged = change(lambda client: _discard_dead_letters(client, name, given["namespace"]))
         current_output().one({"purged_messages": purged})
         return
-    confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
-
     with _suggesting_force():
         purged = change(lambda client: client.routing.purge_queue(name, **given))
     current_output().one({"purged_messages": purged})
@@ -304,7 +311,8 @@ async def _discard_dead_letters(client: Client, name: str, namespace: str) -> in
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings."""
-    confirm(yes, "deleting a queue", f"Delete queue {name} and all its messages?")
+    request = pb.DeleteQueueRequest(name=name, namespace=given["namespace"])
+    confirm_deletion(yes, "deleting a queue", f"Delete queue {name} and all its messages?", request)
 
     with _suggesting_force():
         deleted = change(lambda client: client.routing.delete_queue(name, **given))

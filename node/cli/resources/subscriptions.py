@@ -243,19 +243,28 @@ def purge(topic: str, subscription: str, yes: bool, dead_letters: bool, **given:
     The records remain in the topic for other subscriptions and readers. Consumers lose their
     leases and, unless --keep-sessions is given, their sessions.
     """
+
+    async def count_now(client: Client) -> int | None:
+        info = await client.admin.describe_subscription(topic, subscription)
+        if given["partitions"] or not info.HasField("account"):
+            return None
+        account = info.account
+        if dead_letters:
+            return account.waiting_dead_letters
+        return account.waiting + account.in_flight - account.waiting_dead_letters
+
     if dead_letters:
         if given["partitions"]:
             raise click.UsageError("--dead-letters applies to all partitions")
         question = f"Discard the waiting dead letters of {subscription} in {topic}?"
-        confirm(yes, "purging a subscription", question)
+        confirm(yes, "purging a subscription", question, count_now)
         count = change(
             lambda client: client.admin.discard_waiting_dead_letters(topic, subscription)
         )
         current_output().one({"purged_records": count})
         return
-    confirm(
-        yes, "purging a subscription", f"Skip all that {subscription} has not settled of {topic}?"
-    )
+    question = f"Skip all that {subscription} has not settled of {topic}?"
+    confirm(yes, "purging a subscription", question, count_now)
     purged = change(lambda client: client.admin.purge(topic, subscription, **given))
     current_output().one({"purged_records": purged})
 

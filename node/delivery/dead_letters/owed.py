@@ -14,11 +14,15 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 
+from node.base.work.steps import Steps
 from node.delivery.dead_letters.routes import RoutePlan
 from node.delivery.dead_letters.targets import subscription_id_of
 from node.delivery.dead_letters.transit import DestinationKey, Transit
+from node.partition.offset_bits import first_bit
+from node.partition.queues.tables import DeadLetterTable
 from node.partition.queues.turn import LetterCopies
 
+_SEARCH_US = 20
 _STORED = ""  # in place of the path of a queue that has its copy
 _MISSING = "missing"  # and of one that does not exist
 
@@ -90,6 +94,21 @@ class OwedCopies:
             queue_id = subscription_id_of(catalog, self._plan.namespace, queue)
             paths[queue] = f"{exchanges_id} {queue_id}" if queue_id else _MISSING
         return paths
+
+
+def list_owed_queues(letters: DeadLetterTable, note: Callable[[str], None]) -> Steps[None]:
+    """Calls `note` with each queue that is owed a copy, possibly several times."""
+    for series in letters.series:
+        for (queue, path), bits in series.copies_from(series.base_number).items():
+            number = series.base_number
+            # The bits include letters that have left since they were recorded.
+            while path != _STORED and (later := bits >> (number - series.base_number)):
+                yield _SEARCH_US
+                owed = number + first_bit(later)
+                number = letters.number_from(owed)
+                if number == owed:
+                    note(queue)
+                    break
 
 
 def _among(copies: _Copies, letters: int) -> _Copies:

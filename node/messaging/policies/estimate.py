@@ -16,7 +16,7 @@ from zlib import crc32
 
 from node.base.impact_text import add_up
 from node.base.work.runners import PacedItems
-from node.delivery.dead_letters.targets import TargetFinder
+from node.delivery.dead_letters.targets import TargetFinder, address_of, subscription_id_of
 from node.messaging.policies import losses
 from node.messaging.policies.advice import subscriptions_at, target_warning, untiered_warning
 from node.messaging.policies.backlog import TTL
@@ -56,6 +56,11 @@ from quorumq.v1.queues_pb2 import QueueInfo
 
 _UNEXAMINED = "the estimate leaves out {} shared queues and topics, because there are too many"
 _ENDANGERED = "a queue that receives these dead letters has limits, and may not keep them"
+_OWED = (
+    "waiting dead letters have yet to reach a queue that leaves their route. If it is unbound, it"
+    " gets no copy. After a deletion, at-least-once letters wait until it or a new queue is bound,"
+    " or until `quorumq queue purge SOURCE --dead-letters` discards them"
+)
 _WARNINGS_MAX = 10
 
 
@@ -243,6 +248,20 @@ class Estimate:
             return True
         was, will_be = (self._destinations(one, namespace, target) for one in (before, self.after))
         return was != will_be
+
+    def check_owed_queues(self, topic: Topic, row: Subscription, queues: set[str]) -> None:
+        """Warns if the change cuts off one of the queues that the letters of `row` wait for."""
+        if not queues:
+            return
+        namespace = namespace_of(topic.name)
+        exchange, key, _ = _target_of(settings_with_policies(self.after, row))
+        if exchange is None:
+            return  # The letters keep their former route.
+        behind = set(TargetFinder(self.after).queues_behind(namespace, exchange, key))
+        for queue in queues:
+            is_routed = not (exchange or key) or address_of(self.after, namespace, queue) in behind
+            if not (is_routed and subscription_id_of(self.after, namespace, queue)):
+                self.warn(_OWED)
 
     def _note_route(self, key: str, namespace: str, target: _Target) -> None:
         self.routes[key], _ = self._destinations(self.after, namespace, target)

@@ -163,11 +163,12 @@ class ImpactEstimator:
     ) -> tuple[PartitionImpact, Forecast]:
         """Asks one leader. Its dead letters count as deleted unless they are known to be kept."""
         key, group_id = partition
-        _, row, request = estimate.questions[key]
+        topic, row, request = estimate.questions[key]
         answer = await self._router.ask(group_id, self._losses, request, deadline)
         total = answer.dead_lettered_messages
         if row is None or not total:
             return answer, Forecast()
+        estimate.check_owed_queues(topic, row, set(answer.owed_queues))
         forecast = await routing.forecast(row, answer.letters, total, deadline)
         lost = max(0, total - forecast.kept)
         answer.dead_lettered_messages -= lost

@@ -9,6 +9,7 @@ from __future__ import annotations
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.work.runners import WorkPace
 from node.base.work.steps import Steps
+from node.delivery.dead_letters.owed import list_owed_queues
 from node.messaging.policies.backlog import DEADLINE, EXPIRIES, TTL, BacklogScan
 from node.partition.mqtt_session import OFFLINE
 from node.partition.queues.queue import Queue
@@ -90,6 +91,7 @@ async def queue_losses(
             losses.dead_lettered_messages += queue.dead_letter_records
         else:
             losses.deleted_messages += queue.dead_letter_records
+        await _completes(list_owed_queues(queue.dead_letters, losses.owed_queues.append))
     if request.lists_letters and losses.dead_lettered_messages:
         await _completes(_list_letters(scan, request))
         losses.letters.extend(scan.letters.values())

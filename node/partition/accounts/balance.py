@@ -53,6 +53,8 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
         if queue.dead_letters and queue.dead_letters.wait_reason:
             waiting_letters = queue.dead_letters.records
             wait_reason = queue.dead_letters.wait_reason
+            if queue.is_backpressured:
+                wait_reason += ", and they are so many that deliveries have paused"
     else:  # a stream subscription
         position = stable_position(machine, subscription_id)
         acknowledged += machine.count_records(account.counted_below, position)

@@ -1,6 +1,7 @@
-"""An operator finds out where the messages of an empty queue went."""
+"""An operator finds out where the messages of a queue went, and discards those that are stuck."""
 
 import asyncio
+import os
 import re
 
 import pytest_asyncio
@@ -46,3 +47,45 @@ async def test_the_console_leads_from_the_list_to_the_cause(console):
     await console.open("subscriptions")
     await console.follow("audit")
     await expect(account).to_contain_text(re.compile(r"43 waiting.*Seek\s*7\s*Removed"))
+
+
+async def test_waiting_dead_letters_are_explained_and_discarded(cluster, console, client):
+    routing = client.routing
+    await routing.declare_queue("failed", length_max=0, overflow="reject-publish")
+    await routing.bind("amq.fanout", queue="failed")
+    await routing.declare_queue(
+        "jobs",
+        message_ttl_ms=1,
+        dead_letter_exchange="amq.fanout",
+        dead_letter_strategy="at-least-once",
+        overflow="reject-publish",
+    )
+    await asyncio.gather(*(client.send("jobs", b"job") for _ in range(3)))
+    await console.open("queues")
+    await console.follow("jobs")
+    await console.shows("3 dead letters cannot leave")
+    await console.photograph("waiting-letters")
+    assert "purge NAME --dead-letters" in (await quorumq(cluster, "queue", "describe", "jobs")).out
+    assert "have yet to reach" in (await quorumq(cluster, "queue", "delete", "failed", "--yes")).err
+    await console.press("Discard dead letters")
+    await console.submit("Discard", {"Type discard to confirm": "discard"})
+    await console.shows("Discarded 3 dead letters")
+    assert (await routing.get_queue("jobs")).account.removed == 3
+
+
+async def test_a_full_disk_names_the_queue_to_purge(cluster, console, client):
+    await client.routing.declare_queue("abandoned")
+    await client.send("abandoned", os.urandom(512 << 10))
+    await cluster.stop_node(1)
+    cluster.nodes[1].settings["disk_free_bytes_min"] = 1 << 50
+    await cluster.restart(1)
+    await console.open("")
+    await console.shows("Node 1 rejects records because its disk is full")
+    await console.shows("abandoned holds 512 KiB")
+    await console.photograph("full-disk")
+    await console.open("queues")
+    await console.follow("abandoned")
+    await console.press("Purge")
+    await expect(console.dialog).to_contain_text("discards 1 ready message")
+    await console.submit("Purge", {"Type abandoned to confirm": "abandoned"})
+    await console.shows("Discarded 1 message")

@@ -8,6 +8,7 @@ from node.delivery.dead_letters import mover
 from node.delivery.queue.scheduling import scheduler
 from node.partition.queues import queue as queue_module
 from node.partition.queues import requeuer
+from node.v1.provisioning_pb2 import PreviewCallsRequest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
@@ -105,6 +106,30 @@ async def test_an_unbound_queue_is_owed_nothing(cluster):
     request = routing.UnbindRequest(bindings=[{"source": "inner", "queue": "full"}])
     await source.api.routing.unbind(request, ANYONE)
     assert await outcomes(source) == dict(kept=4)
+
+
+async def is_warned(source, **call):
+    request = PreviewCallsRequest(calls=[call])
+    response = await source.api.provisioning.preview_calls(request, ANYONE)
+    return any("have yet to reach" in text for text in response.impact.warnings)
+
+
+@with_api(nodes=1)
+async def test_a_preview_warns_if_an_owed_queue_leaves_the_route(cluster):
+    source, _, _ = await owing_a_full_queue(cluster)
+    assert await is_warned(source, delete_queue={"name": "full"})
+    assert await is_warned(source, delete_exchange={"name": "inner"})
+    assert await is_warned(source, unbind={"bindings": [{"source": "inner", "queue": "full"}]})
+    assert not await is_warned(source, delete_queue={"name": "audit"})
+    await discard(source)
+    assert not await is_warned(source, delete_queue={"name": "full"})
+
+
+@with_api(nodes=1)
+async def test_the_wait_reason_says_when_deliveries_have_paused(cluster, *, monkeypatch):
+    source, _, _ = await owing_a_full_queue(cluster)
+    monkeypatch.setattr(queue_module, "LETTER_ROWS_MAX", 1)
+    assert "deliveries have paused" in await wait_reason(source)
 
 
 @with_api(nodes=1)

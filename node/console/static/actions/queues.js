@@ -154,10 +154,11 @@ export function createQueue() {
 }
 
 /** @param {Api.QueueInfo} queue */
-export function purgeQueue({ name, namespace, topic }) {
+export function purgeQueue({ name, namespace, topic, ready_messages: ready }) {
+  const what = ready === undefined ? "the ready messages" : plural(ready, "ready message");
   openForm({
     title: `Purge ${name}`,
-    explanation: "The ready messages are discarded for good. Unacknowledged ones stay.",
+    explanation: `This discards ${what} for good. Unacknowledged ones stay.`,
     confirmName: name,
     submit: "Purge",
     danger: true,
@@ -172,7 +173,9 @@ export function purgeQueue({ name, namespace, topic }) {
 export function deleteQueue({ name, namespace, topic }) {
   openForm({
     title: `Delete ${name}`,
-    explanation: "The queue, its messages and its bindings are deleted. This cannot be undone.",
+    explanation:
+      "The queue, its messages and its bindings are deleted. This cannot be undone. " +
+      "At-least-once dead letters that wait for it stay in their queues until another is bound.",
     confirmName: name,
     submit: "Delete",
     danger: true,

@@ -255,3 +255,21 @@ export function deleteSubscription({ topic, name, subscription_id }) {
     },
   });
 }
+
+/** @param {string} topic
+ * @param {string} subscription
+ * @param {number} waiting */
+export function discardDeadLetters(topic, subscription, waiting) {
+  openForm({
+    title: `Discard ${plural(waiting, "dead letter")}`,
+    explanation: "All dead letters that wait are discarded for good. Other messages stay.",
+    confirmName: "discard",
+    submit: "Discard",
+    danger: true,
+    async run() {
+      const request = { topic, subscription, waiting_dead_letters: true };
+      const { discarded_dead_letters } = await admin("CancelRecords", request);
+      return `Discarded ${plural(discarded_dead_letters, "dead letter")}.`;
+    },
+  });
+}

@@ -1,8 +1,10 @@
 // Shows what has become of the messages of a queue or a subscription.
 
+import { discardDeadLetters } from "../actions/subscriptions.js";
 import { count, enumLabel, plural, relative, timestamp } from "../lib/format.js";
+import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
-import { badge, card, facts } from "./page.js";
+import { badge, button, card, facts } from "./page.js";
 import { notice } from "./states.js";
 import { numeric, table } from "./table.js";
 
@@ -26,8 +28,10 @@ const CAUSES = {
 /** @param {Api.RemovalCause} cause */
 export const causeLabel = (cause) => CAUSES[cause]?.[0] ?? enumLabel(String(cause));
 
-/** @param {Api.MessageAccount | undefined} account */
-export function accountCard(account) {
+/** @param {Api.MessageAccount | undefined} account
+ * @param {string} topic
+ * @param {string} subscription It is empty for an exclusive queue. */
+export function accountCard(account, topic, subscription) {
   if (!account) return undefined;
   const terms = [
     `${count(account.acknowledged)} acknowledged`,
@@ -49,17 +53,28 @@ export function accountCard(account) {
         "critical",
         `The counts are off by ${account.unaccounted}. Please report this defect.`,
       ),
-    account.waiting_dead_letters !== undefined &&
-      notice(
-        "warning",
-        `${plural(account.waiting_dead_letters, "dead letter")} cannot leave, because ` +
-          `${account.dead_letter_wait_reason}.`,
-      ),
+    waitingLetters(account, topic, subscription),
     facts({
       Received: html`<strong>${count(account.received)}</strong> = ${terms.join(" + ")}`,
       "Counted since": notes.filter(Boolean).join(" "),
     }),
     account.removed + account.dead_lettered > 0 && causeTable(account),
+  ]);
+}
+
+/** @param {Api.MessageAccount} account
+ * @param {string} topic
+ * @param {string} subscription */
+function waitingLetters(account, topic, subscription) {
+  const { waiting_dead_letters: waiting, dead_letter_wait_reason: reason } = account;
+  if (waiting === undefined) return undefined;
+  return notice("warning", [
+    `${plural(waiting, "dead letter")} cannot leave, because ${reason}. `,
+    subscription &&
+      button("Discard dead letters", () => discardDeadLetters(topic, subscription, waiting), {
+        kind: "destructive",
+        allowed: can("ADMIN", topic, subscription),
+      }),
   ]);
 }
 

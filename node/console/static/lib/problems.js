@@ -339,7 +339,7 @@ export function* subscriptionProblems(it, samples) {
     yield to("View settings", "settings")(
       "warning",
       `${plural(it.dead_lettering_records, "dead letter")} of ${name} not stored yet`,
-      `They wait because ${it.dead_letter_wait_reason}.`,
+      `They wait because ${it.dead_letter_wait_reason}. Repair their destination, or discard them in the queue's summary.`,
     );
   } else if (pending.length && pending.every(Boolean)) {
     yield to("View settings", "settings")(

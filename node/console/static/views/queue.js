@@ -250,7 +250,7 @@ function counts(queue, more) {
       { label: "Consumers", value: countOrUnknown(queue.consumers) },
       ...more,
     ]),
-    accountCard(queue.account),
+    accountCard(queue.account, queue.topic, queue.subscription),
   ];
 }
 

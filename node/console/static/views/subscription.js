@@ -122,7 +122,7 @@ export function Subscription({ topic, name, tab: wanted }) {
 function Account({ topic, name }) {
   /** @param {AbortSignal} signal */
   const load = (signal) => admin("DescribeSubscription", { topic, name }, signal);
-  return accountCard(useQuery([topic, name], load, SLOW_MS).data?.account);
+  return accountCard(useQuery([topic, name], load, SLOW_MS).data?.account, topic, name);
 }
 
 /** Returns the content of any tab but the summary.

@@ -1,0 +1,32 @@
+"""Tests the question that precedes a purge."""
+
+import click
+import pytest
+
+from node.cli.framework import session
+from node.cli.resources import queues, subscriptions
+from tests.conformance.delivery_backends import with_client
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [(queues.command, ["purge", "jobs"]), (subscriptions.command, ["purge", "jobs", "queue"])],
+)
+def test_the_question_has_the_count(monkeypatch, command, arguments):
+    def run(work):
+        async def scenario(_cluster, client):
+            await client.routing.declare_queue("jobs")
+            for _ in range(3):
+                await client.send("jobs", b"job")
+            return await work(client)
+
+        return with_client.run(scenario, nodes=1)
+
+    def decline(question, **_):
+        raise click.Abort(question)
+
+    monkeypatch.setattr(session, "run", run)
+    monkeypatch.setattr(click, "confirm", decline)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    with pytest.raises(click.Abort, match=r"\? \(3 now\)"):
+        command.main(arguments, standalone_mode=False)
