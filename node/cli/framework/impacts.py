@@ -5,13 +5,12 @@ from __future__ import annotations
 import sys
 from contextlib import redirect_stdout, suppress
 
-from google.protobuf.message import Message
-
 from node.base.impact_text import described_loss
+from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures
 from node.cli.framework.output import Output, as_dict, shown
 from node.cli.framework.session import confirm, run
-from node.protocols.definitions.ordering import planned_call, preview
+from node.v1.provisioning_pb2 import PlannedCall, PreviewCallsRequest
 from quorumq import Client, QuorumqError
 from quorumq.v1 import policies_pb2 as pb
 
@@ -51,12 +50,13 @@ def warn_of_losses(impact: pb.PolicyImpact | None, action: str) -> None:
             failures.warn(shown(text))
 
 
-def confirm_deletion(yes: bool, doing: str, question: str, request: Message) -> None:
+def confirm_deletion(yes: bool, doing: str, question: str, call: PlannedCall) -> None:
     """Works like `confirm`, but first says what the deletion does to other queues."""
 
     async def warn(client: Client) -> None:
         with suppress(QuorumqError):  # The deletion reports its own failure.
-            impact = (await preview(client.routing, [planned_call(request)])).impact
+            request = PreviewCallsRequest(calls=[call])
+            impact = (await client.routing._call(PREVIEW_CALLS, request)).impact
             for text in impact.warnings:
                 failures.warn(shown(text))
             if impact.warnings:

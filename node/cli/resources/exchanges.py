@@ -15,6 +15,7 @@ from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
+from node.v1.provisioning_pb2 import PlannedCall
 from quorumq.routing import EXCHANGE_TYPES
 from quorumq.v1 import routing_pb2 as pb
 
@@ -109,10 +110,8 @@ def describe(name: str, namespace: str) -> None:
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete an exchange with its bindings. Queues keep their messages."""
-    request = pb.DeleteExchangeRequest(name=name, namespace=given["namespace"])
-    confirm_deletion(
-        yes, "deleting an exchange", f"Delete exchange {name} and its bindings?", request
-    )
+    call = PlannedCall(delete_exchange={"name": name, "namespace": given["namespace"]})
+    confirm_deletion(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?", call)
 
     if not change(lambda client: client.routing.delete_exchange(name, **given)):
         text = f"there is no exchange {name} in {given['namespace']}"

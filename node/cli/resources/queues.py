@@ -25,6 +25,7 @@ from node.cli.framework.session import change, confirm, current_output, options,
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
+from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.queues_pb2 import ListOrder
@@ -311,8 +312,8 @@ async def _discard_dead_letters(client: Client, name: str, namespace: str) -> in
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings."""
-    request = pb.DeleteQueueRequest(name=name, namespace=given["namespace"])
-    confirm_deletion(yes, "deleting a queue", f"Delete queue {name} and all its messages?", request)
+    call = PlannedCall(delete_queue={"name": name, "namespace": given["namespace"]})
+    confirm_deletion(yes, "deleting a queue", f"Delete queue {name} and all its messages?", call)
 
     with _suggesting_force():
         deleted = change(lambda client: client.routing.delete_queue(name, **given))
