@@ -24,6 +24,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from node.base.records.groups import GROUP_HEADER_BYTES, GROUPED, JMS_PROTOCOL
 from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
+from node.base.records.wire_fields import split_field
 from node.base.work.steps import Steps, completed
 from node.partition import commands as c
 from node.v1 import command_pb2 as command
@@ -161,31 +162,50 @@ def ingest(batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool
 
 
 def ingest_lone(batch: bytes | memoryview, limits: BatchLimits) -> Ingested | None:
-    """Accepts a small, valid batch of one ordinary record, for which merged views only add work.
+    """Accepts a valid batch of one ordinary record, for which merged views only add work. All but
+    its value must be small, and a large value is neither parsed nor copied.
 
     Returns None for any other batch, which `ingest_steps` then accepts or refuses.
     """
     size = len(batch)
-    if size > min(_LONE_BYTES_MAX, limits.record_bytes_max) or batch[:3] != _LONE_PREFIX:
+    if size > limits.record_bytes_max or batch[:3] != _LONE_PREFIX:
+        return None
+    checked = bytes(batch) if size <= _LONE_BYTES_MAX else _without_value(memoryview(batch))
+    if checked is None:
         return None
     try:
-        parsed = records_pb2.RecordBatch.FromString(bytes(batch))
+        parsed = records_pb2.RecordBatch.FromString(checked)
     except DecodeError:
         return None
     parsed.DiscardUnknownFields()
     records = parsed.records.records
     # Unknown or repeated fields change the encoding. The prefix has the only two fields allowed.
-    if parsed.SerializeToString() != batch or len(parsed.ListFields()) != 2 or len(records) != 1:
+    if parsed.SerializeToString() != checked or len(parsed.ListFields()) != 2 or len(records) != 1:
         return None
     record = records[0]
     features = _ordinary_features(record, limits)
-    if features is None or GROUP_HEADER_BYTES in bytes(batch):
+    if features is None or GROUP_HEADER_BYTES in checked:
         return None
     append = c.Append(c.UNSTAMPED, batch, 1, features=features)
     if record.HasField("timestamp_ms"):
         append.created_count = 1
         append.created_min_ms = append.created_max_ms = record.timestamp_ms
     return append, ()
+
+
+def _without_value(batch: memoryview) -> bytes | None:
+    """Returns a batch of one record without that record's value. Returns None if it is still large,
+    or has another layout."""
+    record_list, after_list = split_field(batch[2:], records_pb2.RecordBatch.RECORDS_FIELD_NUMBER)
+    record, after_record = split_field(record_list, records_pb2.RecordList.RECORDS_FIELD_NUMBER)
+    _, after_key = split_field(record, records_pb2.Record.KEY_FIELD_NUMBER)
+    value, after_value = split_field(after_key, records_pb2.Record.VALUE_FIELD_NUMBER)
+    if after_list or after_record or len(batch) - len(value) > _LONE_BYTES_MAX:
+        return None
+    key_field = record[: len(record) - len(after_key)]
+    stripped = wire.OpaqueRecordBatch(record_count=1)
+    stripped.records.records.append(b"".join((key_field, after_value)))
+    return stripped.SerializeToString()
 
 
 def _ordinary_features(record: records_pb2.Record, limits: BatchLimits) -> int | None:
@@ -356,12 +376,12 @@ class _RecordCheck:
         self._check_records(opaque, count, len(text))
         if len(text) > UNKNOWN_BYTES_MAX:
             _refuse_repeated(content, count)
-        if _may_name_groups(content, text):
+        content.ClearField("value")
+        if _may_name_groups(content):
             self.append.features |= GROUPED
         timestamps = content.timestamp_ms[:]
         content.ClearField("timestamp_ms")  # what plain records have is not measured below
         content.ClearField("key")
-        content.ClearField("value")
         has_protocol_data = any(content.protocol_data)
         if has_protocol_data and not self.allows_protocol_data:
             problem = "protocol_data needs machine version 7 on all nodes"
@@ -434,9 +454,9 @@ class _RecordCheck:
             raise _malformed(f"timestamp_ms from {timestamps[0]} to {timestamps[-1]}")
 
 
-def _may_name_groups(content: wire.MergedRecords, text: bytes | memoryview) -> bool:
+def _may_name_groups(content: wire.MergedRecords) -> bool:
     """Examines no single record, and so may return True for records that name none."""
-    if content.headers and GROUP_HEADER_BYTES in bytes(text):
+    if content.headers and GROUP_HEADER_BYTES in content.SerializeToString():
         return True
     data = content.protocol_data
     return bool(data and content.key) and any(one[:1] == JMS_PROTOCOL for one in set(data[:]))
@@ -634,7 +654,7 @@ def _check_headers(
     _check_text(names, HEADER_NAME_BYTES_MAX, "header name")
     if max(merged.type, default=0) > _HEADER_TYPE_MAX:
         raise _not_enabled(f"header_type_{max(merged.type)}", "a header's type is not known")
-    if len(text) > QUICK_BYTES or RESERVED_PREFIX.encode() in bytes(text):
+    if len(text) > QUICK_BYTES or RESERVED_PREFIX.encode() in data:
         for name in names:
             if name.startswith(RESERVED_PREFIX):
                 raise _malformed(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
@@ -52,6 +53,17 @@ def field_head(number: int, size: int) -> bytes:
         head.append(size & 0x7F | 0x80)
         size >>= 7
     return bytes([*head, size])
+
+
+def split_field(data: memoryview, number: int) -> tuple[memoryview, memoryview]:
+    """Returns the value of the first field, and what follows it. Unless that field is complete and
+    has the `field_head` of this number, the value is empty and all of `data` follows."""
+    with suppress(DecodeError):
+        size, value_at = _varint(data, 1)
+        end = value_at + size
+        if end <= len(data) and data[:value_at] == field_head(number, size):
+            return data[value_at:end], data[end:]
+    return data[:0], data
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:

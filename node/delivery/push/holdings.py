@@ -84,8 +84,11 @@ class PartitionHoldings:
 
     def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
         """Returns the leased records of a delivery, and their average size."""
-        data = decompressed(delivery.batch)
+        data = delivery.batch
         batch = RecordBatch.FromString(data)
+        if batch.HasField("compressed"):
+            data = decompressed(data)
+            batch = RecordBatch.FromString(data)
         base_offset = delivery.base_offset
         records = batch.records.records
         deltas = batch.offset_deltas  # empty if the offsets are consecutive

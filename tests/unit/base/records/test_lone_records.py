@@ -1,5 +1,6 @@
 """Compares the direct check of a lone record with the check of any batch."""
 
+from itertools import product
 from random import Random
 
 import pytest
@@ -12,6 +13,8 @@ ORDINARY = [
     {},
     {"key": b""},
     {"key": b"k", "value": b"v" * 100},
+    {"value": b"v" * 5_000},
+    {"key": b"k", "value": GROUP_HEADER_BYTES * 2_000, "headers": [{"name": "a"}]},
     {"timestamp_ms": 0},
     {"timestamp_ms": NUMBER_MAX},
     {"subject": "é" * 500},
@@ -22,6 +25,7 @@ OTHER = [
     {"timestamp_ms": -1},
     {"timestamp_ms": NUMBER_MAX + 1},
     {"subject": "é" * 501},
+    {"key": b"k" * 5_000},
     {"dedup_id": "d"},
     {"priority": 1},
     {"delay_ms": 1},
@@ -47,6 +51,19 @@ def test_an_ordinary_record_is_accepted_directly(record):
     assert ingest_lone(batch, BatchLimits()) == ingest(batch, BatchLimits(), has_producer=False)
 
 
+@pytest.mark.parametrize("key", [None, b"k"])
+def test_no_damage_around_a_large_value_escapes_the_direct_check(key):
+    intact = batch_with({"key": key, "value": bytes(5_000), "timestamp_ms": 1})
+    accepted = 0
+    for position, byte in product([*range(16), -2, -1], range(256)):
+        batch = bytearray(intact)
+        batch[position] = byte
+        if (found := ingest_lone(bytes(batch), BatchLimits())) is not None:
+            assert found == ingest(bytes(batch), BatchLimits(), has_producer=False)
+            accepted += 1
+    assert accepted > 256
+
+
 @pytest.mark.longer
 def test_what_is_accepted_directly_gets_the_same_command_from_the_full_check():
     random = Random(1)
@@ -54,7 +71,7 @@ def test_what_is_accepted_directly_gets_the_same_command_from_the_full_check():
     for _ in range(10_000):
         batch = bytearray(batch_with(random.choice(ORDINARY) | random.choice(ORDINARY + OTHER)))
         if random.random() < 0.4:
-            batch[random.randrange(min(len(batch), 24))] = random.randrange(128)
+            batch[random.randrange(min(len(batch), 24))] = random.randrange(256)
         if random.random() < 0.2:
             batch += bytes([random.randrange(128), random.randrange(3)])
         limits = random.choice(LIMITS)
