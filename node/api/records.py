@@ -26,6 +26,7 @@ from node.base.records.ingest import RECORDS_MAX as RECORDS_MAX
 from node.base.records.ingest import RESERVED_PREFIX
 from node.base.records.ingest import TTL_MS_MAX as TTL_MS_MAX
 from node.base.records.ingest import BatchLimits as BatchLimits
+from node.base.records.sparse import offsets_and_size as offsets_and_size
 from node.base.records.timestamps import APPEND_TIMED as APPEND_TIMED
 from node.base.records.timestamps import marks_of as marks_of
 from node.base.records.wire_fields import fields_of as fields_of

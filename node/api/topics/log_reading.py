@@ -80,9 +80,12 @@ class LogReadingApi:
                 raise renamed
             return deliveries
 
-    def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
+    def count_sent(
+        self, records: int, batch_bytes: int, size: int, context: RequestContext
+    ) -> None:
         """Charges the caller's quota for a delivery that took `size` bytes of its response."""
-        context.client.delivered += self._service.count_sent(delivery)
+        self._service.count_sent(records, batch_bytes)
+        context.client.delivered += records
         if context.authorizer is not None:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
 

@@ -51,14 +51,15 @@ def places_of(batch: bytes) -> Sequence[int]:
     return _places(parse(wire.OpaqueRecordBatch, batch))
 
 
-def delivered_offsets(delivery: wire.Delivery) -> Sequence[int]:
-    """Returns the offsets of the records in a delivery of a Read."""
+def offsets_and_size(delivery: wire.Delivery) -> tuple[Sequence[int], int]:
+    """Returns the offsets of the records in a delivery of a Read, and the size of its batch. They
+    come together because each access to `delivery.batch` copies it."""
     base_offset = delivery.base_offset
     next_offset = delivery.next_offset
     batch = delivery.batch
     if is_dense(batch, next_offset - base_offset):
-        return range(base_offset, next_offset)
-    return [base_offset + place for place in places_of(batch)]
+        return range(base_offset, next_offset), len(batch)
+    return [base_offset + place for place in places_of(batch)], len(batch)
 
 
 def surviving(batch: bytes, removed: int) -> tuple[int | None, bytes]:

@@ -21,7 +21,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
-from node.base.records.sparse import delivered_offsets
+from node.base.records.sparse import offsets_and_size
 from node.base.rpc.errors import RequestRefused
 from node.delivery.consumer_stream import WINDOW_BYTES, ConsumerStream, SessionRequest
 from node.log.read.local import cut_delivery
@@ -259,8 +259,7 @@ class StreamFeed:
     async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         """Sends the batch unchanged if it fits into the window, and otherwise in pieces."""
         self._send_status(owned, None)
-        offsets = delivered_offsets(delivery)
-        size = len(delivery.batch)
+        offsets, size = offsets_and_size(delivery)
         done = 0
         while done < len(offsets):
             await self.stream.until_deliveries_drain()
@@ -287,15 +286,14 @@ class StreamFeed:
             done += count
 
     def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
-        offsets = delivered_offsets(delivery)
-        size = len(delivery.batch)
+        offsets, size = offsets_and_size(delivery)
         delivery.generation = owned.generation
         owned.held.append((offsets, size))
         owned.sent.append((offsets, size))
         owned.next_offset = delivery.next_offset
         self._held_records += len(offsets)
         self._held_bytes += size
-        self.reading.count_sent(delivery)
+        self.reading.count_sent(len(offsets), size)
         self.stream.send(delivery=delivery)
 
     def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:

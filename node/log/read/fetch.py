@@ -171,8 +171,8 @@ class FetchService:
             return await self._read_remote(fetched, call, bytes_max)
         return await self._read_local(fetched, fetched.local, bytes_max)
 
-    def count_sent(self, delivery: wire.Delivery) -> int:
-        return self._reading.count_sent(delivery)
+    def count_sent(self, records: int, batch_bytes: int) -> None:
+        self._reading.count_sent(records, batch_bytes)
 
     def replicas(self, fetched: FetchedPartition) -> PartitionReplicas:
         leader, _ = self._router.leadership(fetched.group_id) or (0, 0)

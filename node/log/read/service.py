@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from node.base.read_ahead import ReadAheadBudget
-from node.base.records.sparse import delivered_offsets
+from node.base.records.sparse import offsets_and_size
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, reason_of
 from node.base.shares import Slots
@@ -45,12 +45,10 @@ class ReadService:
         Slow consumers would otherwise fill the budget, for which all Reads then wait."""
         return 2 * self.budget.bytes > self.budget.bytes_max or self._counters.memory_alarm_now > 0
 
-    def count_sent(self, delivery: wire.Delivery) -> int:
-        """Counts a delivery to a reader or to a stream's consumer, and returns its records."""
-        count = len(delivered_offsets(delivery))
-        self._counters.read_records += count
-        self._counters.read_bytes += len(delivery.batch)
-        return count
+    def count_sent(self, records: int, batch_bytes: int) -> None:
+        """Counts a delivery to a reader or to a stream's consumer."""
+        self._counters.read_records += records
+        self._counters.read_bytes += batch_bytes
 
     def read_forwarded(
         self, request: pb.ReadRequest, call: Call
@@ -106,7 +104,8 @@ class ReadService:
                         if notice.HasField("error"):
                             self._counters.count_error(reason_of(notice.error))
                     elif event == "delivery" and not (is_forwarded or drop):
-                        self.count_sent(response.delivery)
+                        offsets, size = offsets_and_size(response.delivery)
+                        self.count_sent(len(offsets), size)
                     yield response
                     del response  # An idle stream would otherwise keep it in memory.
         finally:

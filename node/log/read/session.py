@@ -22,7 +22,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
 from node.base.counters import NodeCounters
-from node.base.records.sparse import delivered_offsets
+from node.base.records.sparse import offsets_and_size
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.peer_channel import NodeChannels
@@ -532,7 +532,7 @@ class ReadSession:
         base_offset = delivery.base_offset
         size = len(delivery.batch)
         if self._allowance.records is not None:
-            offsets = delivered_offsets(delivery)
+            offsets, _ = offsets_and_size(delivery)
             count = len(offsets)
             if count > self._allowance.records:
                 end = offsets[self._allowance.records]

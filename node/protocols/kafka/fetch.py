@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from kafka.protocol.consumer import FetchRequest
 
 from node.api.auth.quotas import Traffic
+from node.api.records import offsets_and_size
 from node.api.topics.log_reading import FetchedPartition, QuietPartitions
 from node.base.background.weak import ignore
 from node.base.rpc.call import Deadline
@@ -318,14 +319,14 @@ class KafkaFetch(KafkaModule):
                 partition.refused = refused
                 break
             for delivery in deliveries:
-                stored_bytes = len(delivery.batch)
+                offsets, stored_bytes = offsets_and_size(delivery)
                 encoded = await self._encoded.of(delivery, stored_bytes, allows_zstd=allows_zstd)
                 size = sum(map(len, encoded))
                 await budget.count_work(max(size, stored_bytes))
                 if size > min(bytes_max, budget.bytes) and not budget.is_empty:
                     return batches
                 batches += encoded
-                self._log.count_sent(delivery, size, call.context)
+                self._log.count_sent(len(offsets), stored_bytes, size, call.context)
                 bytes_max -= size
                 budget.bytes -= size
                 budget.is_empty = False

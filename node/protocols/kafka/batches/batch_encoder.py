@@ -103,7 +103,8 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
         steps = _from_columns(columns, headers, firsts, delivery.append_time_ms)
     else:
         steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
-    if marks := marks_of(data):
+    batch.ClearField("body")  # Reading the marks would copy it.
+    if marks := marks_of(batch.SerializeToString()):
         steps = _by_append_time(steps, delivery.append_time_ms if marks & APPEND_TIMED else None)
     time_type = LOG_APPEND_TIME if marks else 0
     del data, batch, columns  # A paused generator would keep them in memory.
