@@ -60,10 +60,11 @@ def _options(shape: TrafficShape) -> list[str]:
         "producers": shape.queues,
         "consumers": shape.queues,
         "size": shape.message_bytes,
-        "confirm": 20,
-        "qos": 50,
+        "qos": shape.prefetch,
         "producer-random-start-delay": 1,
     }
+    if shape.unconfirmed_max is not None:
+        options["confirm"] = shape.unconfirmed_max
     rate = shape.offered_per_s / shape.queues
     if rate > _SCHEDULED_PER_S_MAX:
         options["rate"] = rate

@@ -98,7 +98,8 @@ def markdown(
 def steady_markdown(
     rows: Sequence[ComparisonRow], conditions: Sequence[str], *, has_plot: bool
 ) -> str:
-    header = ["Offered load", "Broker", "Delivered/s", "CPU ms", "p50 ms", "p99 ms", "Worst p99 ms"]
+    header = ["Offered load", "Broker", "Delivered/s", "Backlog growth/s", "CPU ms"]
+    header += ["p50 ms", "p99 ms", "Worst p99 ms"]
     table = [[*header, "Disk writes", "Network", "RSS MB", "Runs"]]
     for row in rows:
         table.append([row.workload, "quorumq", *_steady_cells(row.our_steady, row.our_cpu_us)])
@@ -132,8 +133,10 @@ def _table(rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def _steady_cells(runs: Sequence[SteadyFigures], cpu_us: Sequence[float]) -> list[str]:
+    growths = [run["backlog_per_s"] for run in runs if "backlog_per_s" in run]
     return [
         f"{median(run['delivered_per_s'] for run in runs):,.0f}",
+        f"{round(median(growths)):,}" if growths else "",
         f"{median(cpu_us) / 1000:.2f}",
         _rounded(median(run["p50_ms"] for run in runs)),
         _rounded(median(run["p99_ms"] for run in runs)),

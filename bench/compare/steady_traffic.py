@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from statistics import mean, median
 from time import monotonic
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from bench.cluster import ClusterFailed
 from bench.usage import device_written_bytes, loopback_bytes, peak_rss_mb
@@ -17,6 +17,9 @@ class TrafficShape:
     queues: int  # or partitions
     offered_per_s: int  # to all queues together
     message_bytes: int
+    # These apply to each of PerfTest's clients. None turns confirmations off.
+    unconfirmed_max: int | None = 20
+    prefetch: int = 50
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,7 @@ class SteadyFigures(TypedDict):
     queues: int
     offered_per_s: int
     delivered_per_s: float
+    backlog_per_s: NotRequired[float]  # its growth; saved results may lack it
     p50_ms: float
     p99_ms: float
     worst_p99_ms: float
@@ -72,6 +76,7 @@ def steady_figures(
         queues=shape.queues,
         offered_per_s=shape.offered_per_s,
         delivered_per_s=mean(report.delivered_per_s for report in reports),
+        backlog_per_s=mean(report.published_per_s - report.delivered_per_s for report in reports),
         p50_ms=median(report.p50_ms for report in delivering),
         p99_ms=median(report.p99_ms for report in delivering),
         worst_p99_ms=max(report.p99_ms for report in delivering),

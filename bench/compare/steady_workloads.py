@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 
 from bench.compare.driver import NamedDriver
@@ -16,6 +16,7 @@ from bench.compare.steady_traffic import (
 from bench.compare.workloads import ComparedWorkload
 
 PLOTTED_QUEUES = 50  # The shapes with this many queues differ only in their rate.
+_CALIBRATION_S = 5
 
 
 @dataclass
@@ -29,8 +30,13 @@ class SteadyWorkload:
     unit: str = "messages/s"
 
     async def measure(self, driver: NamedDriver, seconds: float) -> SteadyFigures:
+        return await self._offer(self.shape, driver, seconds)
+
+    async def _offer(
+        self, shape: TrafficShape, driver: NamedDriver, seconds: float
+    ) -> SteadyFigures:
         assert isinstance(driver, SteadyDriver)
-        async with driver.traffic(self.shape) as reports:
+        async with driver.traffic(shape) as reports:
             async for report in reports:  # The warm-up begins with the first delivery.
                 if report.delivered_per_s:
                     break
@@ -40,9 +46,20 @@ class SteadyWorkload:
             driver.cpu.start()
             measured = [await anext(reports) for _ in range(ceil(seconds))]
             after = ResourceReading.take(driver.pids)
-            figures = steady_figures(self.shape, measured, before, after)
+            figures = steady_figures(shape, measured, before, after)
             driver.cpu.stop(ceil(figures["delivered_per_s"] * (after.at_s - before.at_s)))
         return figures
+
+
+class OverloadWorkload(SteadyWorkload):
+    """Finds the rate that a broker delivers when `shape` saturates it. Another cluster is then
+    offered twice that rate by producers without confirmations, which only the broker can slow."""
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> SteadyFigures:
+        sustained = await self._offer(self.shape, driver, min(seconds, _CALIBRATION_S))
+        offered_per_s = round(2 * sustained["delivered_per_s"])
+        shape = replace(self.shape, offered_per_s=offered_per_s, unconfirmed_max=None)
+        return await self._offer(shape, driver, seconds)
 
 
 def steady_workloads() -> list[ComparedWorkload]:
@@ -52,6 +69,11 @@ def steady_workloads() -> list[ComparedWorkload]:
         _workload("saturated", PLOTTED_QUEUES, "queues", per_s=10_000),
         _workload("wide", 400, "queues", per_s=400),
         _workload("large", 4, "queues", per_s=200, size_kb=100),
+        OverloadWorkload(
+            "overload",
+            "4 queues, twice the sustainable rate of 1 KB",
+            TrafficShape(4, 1_000_000, 1000, unconfirmed_max=200, prefetch=1_000),
+        ),
     ]
 
 

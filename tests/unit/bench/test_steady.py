@@ -75,7 +75,7 @@ def test_the_page_has_the_figures_and_only_the_report_has_targets(tmp_path):
     save_run(tmp_path / "kafka.json", "Bulk.", [bulk])
     assert publish_results(tmp_path, page).count("missed") == 2
     text = page.read_text("utf-8")
-    assert "| Light | quorumq | 80 | 1.50 | 2.0 | 20 | 20 | 2.0× | 5.0× | 90 | 1 |" in text
+    assert "| Light | quorumq | 80 | 20 | 1.50 | 2.0 | 20 | 20 | 2.0× | 5.0× | 90 | 1 |" in text
     assert "| Bulk |" in text
     assert "missed" not in text
 
