@@ -218,6 +218,9 @@ class NodeCounters:
     quota_throttled_requests: int = _counter(
         "Requests and deliveries that this node refused or delayed because of a principal's quota."
     )
+    delayed_confirmations: int = _counter(
+        "Batches whose confirmation this node delayed, so that consumers could keep up."
+    )
     anonymous_requests: int = _counter(
         "Calls without credentials that this node served because its auth_mode is permissive."
     )

@@ -97,6 +97,7 @@ from node.log.produce.fan_out_window import FanOutWindow
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.parked import ParkedAppends
+from node.log.produce.pauses import PublisherPauses
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_context import Pace, SendContext
@@ -341,6 +342,7 @@ class Services:
             gate=self._gate,
             has_room=self._consuming.dispatchers.has_room,
             parked=ParkedAppends(router),
+            pauses=PublisherPauses(self._consuming.dispatchers.lagging, self._counters),
             pace=pace,
         )
         self._producing = ProduceService(sending, self._random, options.produce)
@@ -758,10 +760,11 @@ class Services:
     def start_draining(self) -> None:
         """Asks readers to move to other nodes. All requests are still served."""
         self.draining.set()
+        self._producing.node.pauses.stop()
 
     async def stop(self, *, grace_s: float) -> None:
         """Rejects new work, waits up to `grace_s` for accepted work, and ends all tasks."""
-        self.draining.set()
+        self.start_draining()
         self.block_publishers(False)
         deadline = Deadline(grace_s)
         self._timer.stop()

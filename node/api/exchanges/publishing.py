@@ -70,6 +70,8 @@ T = TypeVar("T")
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas allow it to continue.
 _PAUSE_STEP_S = 0.25
+# A slowed caller may have this much unanswered, in case it does not wait for confirmations.
+_SLOWED_BYTES_MAX = 512 << 10
 
 
 class ExchangePublisher(OrderedPublisher):
@@ -318,18 +320,31 @@ class ExchangePublisher(OrderedPublisher):
     @property
     def has_room(self) -> bool:
         """Returns whether the quotas and the queues of the last messages allow more."""
+        if self._pauses.slowed and self._must_await_answers():
+            return False
         return not self._sequence.submissions and not self._pause_s() and super().has_room
 
     async def room(self) -> None:
         await self._sequence.idle()
+        while self._must_await_answers():
+            self._released.clear()
+            await self._released.wait()
         await super().room()
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
+
+    def _must_await_answers(self) -> bool:
+        # A consumer's acknowledgements would wait behind the messages that it publishes.
+        if self._unanswered_bytes < _SLOWED_BYTES_MAX or self._context.client.acknowledges:
+            return False
+        return self._pauses.slows(self._sequence.last_topics)
 
     async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
         """Waits until messages that were routed earlier can be stored."""
         if not self.has_room:
             await self.room()
+        if self._pauses.slowed and not self._context.client.acknowledges:
+            await self._pauses.wait(self._core.copies.topics_of(messages))
 
         async def routes() -> Iterator[Route]:
             return (message.route for message in messages)

@@ -179,6 +179,7 @@ class ConsumingApi:
             except BaseException:
                 ticket.__exit__()
                 raise
+            context.client.acknowledges |= not receiver.is_auto_ack
             consumption = Consumption(source, receiver, ticket, self._quotas)
             try:
                 await source.attach(consumption, is_exclusive=is_exclusive, options=options)
@@ -199,6 +200,7 @@ class ConsumingApi:
             if wait_s := self._quotas.wait_s(context.principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
             await self._authorize(queue, ticket)
+            context.client.acknowledges = True
             source = queue.source(0)
             message, ready = await source.take()
             if message is None:

@@ -92,7 +92,12 @@ class GroupAppender:
         self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
     ) -> pb.AppendCopiesResponse:
         """Sends a request to the leader. After RequestRefused, use another producer id."""
-        return await self._router.ask(host_id, self._operation, request, deadline, keeps_doubt=True)
+        response = await self._router.ask(
+            host_id, self._operation, request, deadline, keeps_doubt=True
+        )
+        for number in sorted(response.pauses_ms):
+            self._node.pauses.begin(number, response.pauses_ms[number])
+        return response
 
     async def _serve(
         self, host: LocalReplica, request: pb.AppendCopiesRequest
@@ -103,10 +108,10 @@ class GroupAppender:
         if (host.group_id, host.store.leader_term, request.producer_id) in self._serving:
             raise LeaderNotReady("an earlier attempt is in flight")
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
-        awaited: list[int] = []
+        copies: list[_Copy] = []
         if answer is None:
             try:
-                awaited = await self._store_once(host, request)
+                copies = await self._store_once(host, request)
             except Throttled as error:
                 raise LeaderNotReady(str(error)) from error
             answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
@@ -115,11 +120,18 @@ class GroupAppender:
         if isinstance(answer, CommandRefused):
             raise of_reply(answer)
         assert answer is not None, "an applied request has left no receipt"
-        return pb.AppendCopiesResponse(unstored=answer, awaited_numbers=awaited)
+        awaited = [copy.number for copy in copies if copy.is_awaited]
+        response = pb.AppendCopiesResponse(unstored=answer, awaited_numbers=awaited)
+        pauses = self._node.pauses
+        for copy in copies:
+            is_lagging = copy.group_id in pauses.lagging
+            if is_lagging and (pause_ms := pauses.charge(copy.group_id, copy.append.record_count)):
+                response.pauses_ms[copy.number] = pause_ms
+        return response
 
-    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> list[int]:
+    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> list[_Copy]:
         """Keeps repeats out until the entry is applied or lost, even if the caller leaves. Returns
-        the topics whose consumers were waiting."""
+        the copies in the entry."""
         term = host.store.leader_term
         key = host.group_id, term, request.producer_id
         self._serving.add(key)
@@ -148,7 +160,7 @@ class GroupAppender:
 
         proposal.add_done_callback(ended)
         await asyncio.shield(proposal)
-        return [copy.number for copy in copies if copy.is_awaited]
+        return copies
 
     async def _valid_copies(
         self, host: LocalReplica, request: pb.AppendCopiesRequest

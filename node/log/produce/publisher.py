@@ -67,6 +67,7 @@ class BatchingPublisher:
         self._timeouts = PublicationTimeouts()
         self._tasks = tasks
         self.shares = produce.shares
+        self.pauses = produce.node.pauses
         self._gate = produce.queues.gate
         self._budget = Budget(bytes_max=bytes_max)
         context = BatcherContext(
@@ -126,7 +127,10 @@ class BatchingPublisher:
             self.shares.take(user, _held_bytes(encoded))
         try:
             outcomes = await self._publish_once(topic, records, encoded, deadline)
-            return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+            outcomes = await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+            if self.pauses.slowed:
+                await self.pauses.wait([topic], deadline.at)
+            return outcomes
         finally:
             if user:
                 self.shares.give(user, _held_bytes(encoded))

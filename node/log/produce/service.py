@@ -99,7 +99,10 @@ class ProduceService:
         if (full := self.queues.full_budget(batches, size, user)) is not None:
             raise self.queues.throttled(full, user)
         self.queues.add(batches, size, user, answer_by=deadline.at)
-        return await self._response(answered, batches)
+        response = await self._response(answered, batches)
+        if self.node.pauses.slowed:
+            await self.node.pauses.wait([topic], deadline.at)
+        return response
 
     async def enqueue(
         self,
@@ -123,11 +126,15 @@ class ProduceService:
         size = len(received.batch or b"")
         topic, shares = await self.resolver.resolve(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+        answer = partial(_set_response, answered)
+        # An open transaction holds back later records, so a pause would delay the consumers too.
+        if self.node.pauses.slowed and transaction is None:
+            answer = partial(self.node.pauses.delay, [topic], deadline.at, answer)
         batches = self.resolver.batches(
             received,
             topic,
             shares,
-            answer=partial(_set_response, answered),
+            answer=answer,
             finished=partial(self.queues.release, size, user),
             begun_at=begun_at,
         )
@@ -265,6 +272,8 @@ class ProduceService:
                 session.topics.add(request, version, topic)
             if has_partition:
                 session.order(pending, self._router.group_id(topic, request.partition))
+            if self.node.pauses.slowed and not received.leader_term:
+                answer = partial(self.node.pauses.delay, [topic], begun_at + HOLD_S, answer)
             batches = self.resolver.batches(
                 received,
                 topic,

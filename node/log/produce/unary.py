@@ -108,6 +108,8 @@ class UnaryProduce:
                 if run is not None:
                     self._leave_run(topic, run)
             if response is not None:
+                if self._publisher.pauses.slowed:
+                    await self._publisher.pauses.wait([topic], deadline.at)
                 return response
         return await self._service.produce(received, deadline, user)
 

@@ -281,6 +281,7 @@ class CopySender:
         self._catalog = catalog
         self._publisher = publisher
         self.shares = publisher.shares
+        self.pauses = publisher.pauses
         self.group_requests = publisher.groups.requests
         self.withdraw = publisher.withdraw  # This takes a sequence.
         self.link_room = transient.room  # This waits for the links to transient queues.

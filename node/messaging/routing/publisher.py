@@ -11,11 +11,19 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 from node.base.progress import Progress
-from node.messaging.routing.copies import CopySequence, Failures, RefusalListener, RoutedMessage
+from node.messaging.routing.copies import (
+    COPY_BYTES,
+    CopySequence,
+    Failures,
+    RefusalListener,
+    RoutedMessage,
+)
 from node.messaging.routing.service import RoutingCore
+from node.store.metadata.topics.model import Topic
 
 # How long a sender without a deadline waits for a leader. An election must not fail a message.
 PATIENCE_S = 60.0
@@ -61,6 +69,8 @@ class OrderedPublisher(ABC):
             is_withdrawable=is_withdrawable,
         )
         self._held_bytes = 0
+        self._pauses = core.copies.pauses
+        self._unanswered_bytes = 0  # of all submitted batches
         self._released = asyncio.Event()
 
     def add(self, messages: Sequence[RoutedMessage], tag: object) -> None:
@@ -78,7 +88,13 @@ class OrderedPublisher(ABC):
     def flush(self) -> None:
         """Submits the current batch now."""
         if messages := self.batch:
-            done = partial(self._answer, self._batch_number, self._tags)
+            size = self._batch_bytes + COPY_BYTES * len(messages)
+            self._unanswered_bytes += size
+            done = partial(self._answer, self._batch_number, self._tags, size)
+            if self._pauses.slowed and self._unanswered_bytes - size < HELD_BYTES_MAX:
+                done = partial(
+                    self._answer_after_pause, self._core.copies.topics_of(messages), done
+                )
             self.batch = []
             self._tags = []
             self._batch_bytes = 0
@@ -107,7 +123,17 @@ class OrderedPublisher(ABC):
             await copies.shares.given()
         await copies.room(self._sequence.last_topics)
 
-    def _answer(self, number: int, tags: list[Any], failures: Failures) -> None:
+    def _answer_after_pause(
+        self, topics: list[Topic], done: Callable[[Failures], None], failures: Failures
+    ) -> None:
+        if any(failures):
+            done(failures)  # The sender may have to stop before it stores later messages.
+        else:
+            self._pauses.delay(topics, inf, done, failures)
+
+    def _answer(self, number: int, tags: list[Any], size: int, failures: Failures) -> None:
+        self._unanswered_bytes -= size
+        self._released.set()
         self.progress.end(number)
         self.on_answers(tags, failures)
 

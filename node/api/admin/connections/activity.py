@@ -84,6 +84,7 @@ class ClientActivity:
     name: str = ""
     library: str = ""
     is_closed: bool = False  # Only the Redis adapter needs and sets this.
+    acknowledges: bool = False  # It has consumed from a queue with acknowledgements.
     published: int = 0
     delivered: int = 0
     received_bytes: int = 0

@@ -23,6 +23,7 @@ from cluster.interfaces import StorageError
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.delivery.liveness.timeouts import ConsumerTimeouts
+from node.delivery.queue.flow_control import QueueFlowControl
 from node.delivery.queue.leader.activity import ActivityMeter
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
@@ -44,6 +45,7 @@ from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
+from node.log.produce.pauses import LaggingQueues
 from node.partition.commands import Append, Stamp
 from node.partition.queues.queue import Queue
 from node.partition.queues.turn import QueueTurn
@@ -73,6 +75,7 @@ class DispatcherContext(NamedTuple):
     interruptions: Interruptions
     timeouts: ConsumerTimeouts
     on_waiting_rows: Callable[[LocalReplica, Queue], None]  # after a turn that leaves some
+    lagging: LaggingQueues
 
 
 class _TurnScope(Enum):
@@ -124,6 +127,7 @@ class QueueLeader:
         # These follow the queue as a whole.
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
+        self.flow = QueueFlowControl(context, node.lagging, local.group_id)
         self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = QueueIdleMark(local, queue.number)
         self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
@@ -200,6 +204,8 @@ class QueueLeader:
             return self.settlements.add(request, None)
         outcomes = self.settlements.add(request, consumer if renews_credit else None)
         is_caught_up = self.scheduler.is_caught_up
+        if self.flow.is_active or self.scheduler.supply.records:
+            self.flow.acknowledged(consumer, request, outcomes)
         if is_caught_up and may_defer and self._can_spare_credit(consumer, renews_credit):
             self.defer(outcomes)
         elif not renews_credit:
@@ -436,6 +442,7 @@ class QueueLeader:
         self.sessions.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
+        self.flow.stop()
         self.registered_pulls.end(partial(self.settlements.add, renews=None))
         self.supply.end(refusal)
         for consumer in self.consumers:
