@@ -12,7 +12,7 @@ GENERATOR := clients/python/hatch_build.py
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := setup
-.PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
+.PHONY: help setup proto generate lint lint-darwin released format test test-integration test-in-process test-all \
   stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
@@ -69,6 +69,9 @@ lint: setup ## Check style, types and protobuf compatibility
 	.venv/bin/mypy
 	cd proto && ../.venv/bin/buf lint
 	cd proto && ../.venv/bin/buf breaking --against released.binpb
+
+lint-darwin: setup ## Check that the server and the client use no call that macOS lacks
+	.venv/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin node cluster clients/python/quorumq
 
 # With each release: what later ones must stay compatible with, on the wire and on disks.
 released: setup ## Record this release's protos for the compatibility check

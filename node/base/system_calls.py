@@ -1,6 +1,7 @@
 """Wraps the system calls that a build of Python, a C library, a kernel or a sandbox may lack.
 
-Each function works without its call, or reports that it had no result.
+Each function works without its call, or reports that it had no result. The exceptions say that they
+need Linux, and only a node with several workers calls them.
 """
 
 from __future__ import annotations
@@ -10,12 +11,17 @@ import ctypes
 import errno
 import fcntl
 import os
+import secrets
 import signal
+import socket
 import struct
 import subprocess
+import sys
 import tempfile
+import threading
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -23,6 +29,8 @@ _LIBC = ctypes.CDLL(None)
 _MISSING = AttributeError, OSError  # Python lacks the function, or the system refuses it.
 _UNSUPPORTED = errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM
 _EXIT_POLL_S = 0.02
+_PARENT_POLL_S = 0.5
+_SOCKET_DIRECTORY = "/tmp"  # $TMPDIR can be too long for a socket address.
 _CHUNK_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 _MADV_COLLAPSE = 25  # Linux 6.1
@@ -62,8 +70,9 @@ def on_exit(process: subprocess.Popen[bytes], callback: Callable[[], object]) ->
         elif descriptor is None:  # uvloop reserves SIGCHLD.
             timer = loop.call_later(_EXIT_POLL_S, check)
 
-    with suppress(*_MISSING):
-        descriptor = os.pidfd_open(process.pid)
+    if sys.platform == "linux":
+        with suppress(*_MISSING):
+            descriptor = os.pidfd_open(process.pid)
     timer = loop.call_soon(check)
     try:
         if descriptor is not None:
@@ -84,9 +93,31 @@ async def exit_code(process: subprocess.Popen[bytes]) -> int:
     return process.wait()
 
 
-def kill_at_parent_exit() -> None:
-    """Without the call, this process outlives a parent that is killed."""
-    _call_libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL)
+def ended_child() -> int | None:
+    """Returns the id of a child process that has ended, without collecting it. Needs Linux."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    return ended.si_pid if ended else None
+
+
+def kill_at_parent_exit(parent_pid: int) -> None:
+    """Has the kernel, or else a thread, kill this process when its parent ends."""
+
+    def watch() -> None:
+        while os.getppid() == parent_pid:
+            time.sleep(_PARENT_POLL_S)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    if not _call_libc("prctl", _PR_SET_PDEATHSIG, signal.SIGKILL):
+        threading.Thread(target=watch, name="parent-watch", daemon=True).start()
+
+
+def memory_file(name: str) -> int:
+    """Returns the descriptor of a new file that is on no disk. Needs Linux."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    return os.memfd_create(name)
 
 
 @contextmanager
@@ -94,7 +125,7 @@ def private_file() -> Iterator[tuple[IO[bytes], str]]:
     """Yields an unbuffered file and its path. It is on no disk if the system allows that, and
     otherwise only its owner can read it."""
     descriptor = None
-    if os.path.isdir("/proc/self/fd"):
+    if sys.platform == "linux" and os.path.isdir("/proc/self/fd"):
         with suppress(*_MISSING):
             descriptor = os.memfd_create("private")
     if descriptor is None:
@@ -107,29 +138,50 @@ def private_file() -> Iterator[tuple[IO[bytes], str]]:
 
 def allocate(file: int, size: int) -> None:
     """Makes an empty file occupy this much of its disk. Raises OSError if there is no room."""
-    try:
-        os.posix_fallocate(file, 0, size)
-    except _MISSING as error:
-        if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
-            raise
-        while size > 0:  # A file system could compress zeros.
-            size -= os.write(file, os.urandom(min(size, _CHUNK_BYTES)))
+    if sys.platform == "linux":
+        try:
+            os.posix_fallocate(file, 0, size)
+            return
+        except _MISSING as error:
+            if isinstance(error, OSError) and error.errno not in _UNSUPPORTED:
+                raise
+    while size > 0:  # A file system could compress zeros.
+        size -= os.write(file, os.urandom(min(size, _CHUNK_BYTES)))
+
+
+def flush_data(file: int) -> None:
+    """Writes a file's data to its disk. On macOS, it can remain in the drive's cache."""
+    if sys.platform == "linux":
+        os.fdatasync(file)
+    else:
+        os.fsync(file)
 
 
 def allowed_cpus() -> int:
-    """Returns the number of processors on which this process may run."""
-    try:
-        return len(os.sched_getaffinity(0))
-    except _MISSING:
-        return 1
+    """Returns the number of processors on which this process may run, or 1 if that is unknown."""
+    if sys.platform == "linux":
+        with suppress(*_MISSING):
+            return len(os.sched_getaffinity(0))
+    return 1
 
 
 def has_default_scheduling() -> bool:
     """Also returns False if the scheduling policy cannot be read."""
-    try:
-        return os.sched_getscheduler(0) == os.SCHED_OTHER
-    except _MISSING:
-        return False
+    if sys.platform == "linux":
+        with suppress(*_MISSING):
+            return os.sched_getscheduler(0) == os.SCHED_OTHER
+    return False
+
+
+def set_batch_scheduling(is_batch: bool) -> None:
+    """Switches this process's threads between SCHED_OTHER and SCHED_BATCH. Needs Linux."""
+    if sys.platform != "linux":
+        raise NotImplementedError
+    old, new = (os.SCHED_OTHER, os.SCHED_BATCH) if is_batch else (os.SCHED_BATCH, os.SCHED_OTHER)
+    for thread in map(int, os.listdir("/proc/self/task")):
+        with suppress(ProcessLookupError):  # The thread has ended.
+            if os.sched_getscheduler(thread) == old:
+                os.sched_setscheduler(thread, new, os.sched_param(0))
 
 
 def start_writeback(file: int, offset: int, size: int) -> None:
@@ -150,12 +202,81 @@ def resident_bytes() -> int:
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
-def unsent_bytes(socket: int) -> int:
+def unsent_bytes(descriptor: int) -> int:
     """Returns how much of a TCP socket's output waits in the kernel, or 0 if that is unknown."""
     try:
-        return int(struct.unpack("i", fcntl.ioctl(socket, _SIOCOUTQNSD, bytes(4)))[0])
+        return int(struct.unpack("i", fcntl.ioctl(descriptor, _SIOCOUTQNSD, bytes(4)))[0])
     except (OSError, ValueError):  # The descriptor of a closed socket is negative.
         return 0
+
+
+def limit_unacknowledged_time(connection: socket.socket, ms: int) -> None:
+    """Makes the kernel close a TCP connection whose peer accepts no output for this long."""
+    if sys.platform == "linux":
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ms)
+
+
+def open_descriptors() -> list[int]:
+    """Lists the file descriptors of this process. Some may be closed by the time it returns."""
+    directory = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
+    return [int(name) for name in os.listdir(directory)]
+
+
+@contextmanager
+def port_lock(port: int) -> Iterator[None]:
+    """Holds a lock that has the scope of a loopback TCP port, and leaves the port itself free.
+
+    Raises OSError with EADDRINUSE if the lock is taken.
+    """
+    if sys.platform == "linux":
+        with socket.socket(socket.AF_UNIX) as lock:
+            lock.bind(f"\0quorumq-dev-{port}")
+            yield
+    else:
+        with socket.socket(type=socket.SOCK_DGRAM) as lock:
+            lock.bind(("127.0.0.1", port))
+            yield
+
+
+def name_unix_socket(connection: socket.socket, name: str) -> str:
+    """Binds a client's socket without leaving a file, and returns its address in gRPC's syntax."""
+    if sys.platform == "linux":
+        connection.bind(f"\0{name}")
+        return f"unix-abstract:{name}"
+    path = f"{_SOCKET_DIRECTORY}/{name}"
+    connection.bind(path)
+    os.unlink(path)
+    return f"unix:{path}"
+
+
+@contextmanager
+def private_socket(bind: Callable[[str], None], fallback_directory: Path) -> Iterator[str]:
+    """Has `bind` create a Unix socket that no other user can reach, and yields a path to it.
+
+    On Linux, the socket's file is deleted at once and stays reachable through a descriptor. A
+    killed node thus leaves nothing behind, and a cleaner of temporary files cannot remove it.
+    `fallback_directory` is used there if there is no temporary directory. Raises OSError.
+    """
+    if sys.platform != "linux":
+        with tempfile.TemporaryDirectory(prefix="quorumq-", dir=_SOCKET_DIRECTORY) as folder:
+            bind(f"{folder}/socket")
+            yield f"{folder}/socket"
+        return
+    with ExitStack() as stack:
+        try:
+            temporary = tempfile.TemporaryDirectory(prefix="quorumq-")
+        except OSError:
+            temporary = tempfile.TemporaryDirectory(dir=fallback_directory)
+        directory = os.open(stack.enter_context(temporary), os.O_PATH)
+        stack.callback(os.close, directory)
+        # The directory's own path may exceed the 107 bytes of a socket address.
+        path = f"/proc/self/fd/{directory}/{secrets.token_hex(8)}"
+        bind(path)
+        descriptor = os.open(path, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{descriptor}"
+    finally:
+        os.close(descriptor)
 
 
 def raise_heap_thresholds(size: int) -> None:

@@ -9,7 +9,6 @@ import itertools
 import os
 import shlex
 import signal
-import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +20,7 @@ import uvloop
 from cluster.tasks import TaskGroup
 from node.base import config, startup
 from node.base.encryption.key_file import create_key_file
+from node.base.system_calls import port_lock
 from node.cli.framework import failures, option
 from node.cli.framework.session import failed, pairs_option, parse_pairs
 from node.cli.framework.standard_streams import OutputClosed
@@ -217,8 +217,7 @@ def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]
     """Checks that the ports are free, and keeps other `quorumq dev` processes from using them.
 
     Otherwise a second cluster could start on the ports of a killed node, and clients would reach
-    either cluster. The locks are abstract sockets, which have the same scope as the ports.
-    Each optional listener that the settings do not mention is given a port.
+    either cluster. Each optional listener that the settings do not mention is given a port.
     """
     with contextlib.ExitStack() as locks:
         for node_id in layout.node_ids:
@@ -240,9 +239,8 @@ def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]
 def _reserve(port: int, locks: contextlib.ExitStack) -> str:
     """Returns who uses the port, or an empty string if it is now reserved."""
     with contextlib.ExitStack() as attempt:
-        lock = attempt.enter_context(socket.socket(socket.AF_UNIX))
         try:
-            lock.bind(f"\0quorumq-dev-{port}")
+            attempt.enter_context(port_lock(port))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
@@ -256,7 +254,7 @@ def _reserve(port: int, locks: contextlib.ExitStack) -> str:
 class DevSupervisor:
     """Starts the nodes, reports their exits, and stops them on a signal.
 
-    If this process is killed, the kernel kills the nodes (see node/server/workers/parent.py).
+    If this process is killed, the nodes end too (see node/server/workers/parent.py).
     """
 
     def __init__(

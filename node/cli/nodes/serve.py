@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -84,6 +85,11 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     )
     for warning in near_misses:
         logger.warning("%s", warning)
+    if sys.platform != "linux":
+        logger.warning(
+            "use Linux in production: on this system, a power loss can lose acknowledged records,"
+            " and memory_limit raises no alarm"
+        )
     return uvloop.run(_main(settings))
 
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
-import secrets
 import socket
-import tempfile
 from pathlib import Path
 
 import grpc.aio
@@ -56,30 +53,9 @@ async def listening_sockets(endpoint: str, *, is_shared: bool = False) -> list[s
     return sockets
 
 
-class PrivateSocket:
-    """Binds a gRPC server to a Unix socket that only this process can connect to, at `path`.
-
-    The socket's file is deleted at once and stays reachable through a descriptor. A killed node
-    thus leaves nothing behind, and a cleaner of temporary files cannot remove it.
-    """
-
-    def __init__(self, server: grpc.aio.Server, fallback_directory: Path) -> None:
-        """Raises OSError. `fallback_directory` is used if there is no temporary directory."""
-        with contextlib.ExitStack() as stack:
-            try:
-                temporary = tempfile.TemporaryDirectory(prefix="quorumq-")
-            except OSError:
-                temporary = tempfile.TemporaryDirectory(dir=fallback_directory)
-            directory = os.open(stack.enter_context(temporary), os.O_PATH)
-            stack.callback(os.close, directory)
-            # The directory's own path may exceed the 107 bytes of a socket address.
-            path = f"/proc/self/fd/{directory}/{secrets.token_hex(8)}"
-            try:
-                server.add_insecure_port(f"unix:{path}")
-            except RuntimeError as error:
-                raise OSError(f"cannot create a Unix socket in {temporary.name}") from error
-            self._descriptor = os.open(path, os.O_PATH)
-        self.path = f"/proc/self/fd/{self._descriptor}"
-
-    def close(self) -> None:
-        os.close(self._descriptor)
+def bind_unix(server: grpc.aio.Server, path: str) -> None:
+    """Raises OSError if the server cannot listen on a Unix socket at `path`."""
+    try:
+        server.add_insecure_port(f"unix:{path}")
+    except RuntimeError as error:
+        raise OSError(f"cannot create a Unix socket in {Path(path).parent.resolve()}") from error

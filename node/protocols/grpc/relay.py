@@ -2,7 +2,7 @@
 
 grpcio can only require client certificates or never request them, cannot accept TLS and plaintext
 on one port, and reads no PROXY header. A node that needs any of this therefore accepts connections
-itself, and gRPC listens on a Unix socket that no other process can reach.
+itself, and gRPC listens on a Unix socket that no other user can reach.
 
     client -> [PROXY header] -> [TLS] -> _RelayEnd <-> _RelayEnd -> Unix socket -> gRPC
 
@@ -25,6 +25,7 @@ from cluster.tls_stream import TlsStream
 from node.api.auth.credentials import Origin
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
+from node.base.system_calls import limit_unacknowledged_time, name_unix_socket
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
@@ -114,19 +115,19 @@ class ClientRelay:
         """Waits for the client's handshake, connects to gRPC, and relays until the client ends."""
         server = _RelayEnd()
         name = f"quorumq-{secrets.token_hex(12)}"
-        peer = f"unix-abstract:{name}"
+        peer = ""
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await client.changed.wait()
             if client.lost.is_set():
                 return
-            stream.get_extra_info("socket").setsockopt(
-                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNREAD_TIMEOUT_MS
-            )
+            limit_unacknowledged_time(stream.get_extra_info("socket"), _UNREAD_TIMEOUT_MS)
             host = (stream.get_extra_info("peername") or ("",))[0]
-            self._origins[peer] = Origin(host, name, client_certificate(stream), "grpc")
+            origin = Origin(host, name, client_certificate(stream), "grpc")
+            connection, peer = self._connect(name)
+            self._origins[peer] = origin
             self._transports[peer] = stream
-            await self._connect(server, name)
+            await asyncio.get_running_loop().create_unix_connection(lambda: server, sock=connection)
             if client.pair_with(server):
                 await client.lost.wait()
         except (OSError, ValueError) as error:  # This includes a certificate with unreadable names.
@@ -137,13 +138,13 @@ class ClientRelay:
             if server.transport is not None:
                 server.transport.abort()
 
-    async def _connect(self, server: _RelayEnd, name: str) -> None:
+    def _connect(self, name: str) -> tuple[socket.socket, str]:
+        """Returns a connection to gRPC, and the peer that gRPC reports for its calls."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.setblocking(False)
-            connection.bind(f"\0{name}")  # gRPC reports this address as the peer of each call.
+            peer = name_unix_socket(connection, name)
             connection.connect(self._grpc_path)  # A Unix socket connects or fails immediately.
-            connected = socket.socket(fileno=connection.detach())
-        await asyncio.get_running_loop().create_unix_connection(lambda: server, sock=connected)
+            return socket.socket(fileno=connection.detach()), peer
 
 
 class _RelayEnd(asyncio.Protocol):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 
 import grpc.aio
 
@@ -15,12 +17,13 @@ from cluster.tasks import TaskGroup
 from node.api.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.base import startup
 from node.base.records.ingest import REQUEST_BYTES_MAX
+from node.base.system_calls import private_socket
 from node.base.tls.terminator import TlsTerminator
 from node.protocols.connection.proxy_stream import ProxyPolicy
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.grpc.adapter import SMALL_REQUEST_BYTES_MAX, GrpcAdapter
-from node.protocols.grpc.binding import PrivateSocket, bind
+from node.protocols.grpc.binding import bind, bind_unix
 from node.protocols.grpc.connections import GrpcConnections
 from node.protocols.grpc.ending import note_starters
 from node.protocols.grpc.handlers import grpc_handlers
@@ -46,7 +49,8 @@ class GrpcServer:
             node.counters, calls_max=node.config.calls_max, turns=node.turns
         )
         self._server: grpc.aio.Server | None = None
-        self._socket: PrivateSocket | None = None
+        self._resources = ExitStack()
+        self._socket_path = ""
         self._relay: ClientRelay | None = None
         if (proxy := ProxyPolicy.of(node.config, "grpc")) or tls:
             self._relay = ClientRelay(
@@ -90,8 +94,10 @@ class GrpcServer:
         if self._relay is None:
             await bind(server, endpoint)
             return
-        self._socket = self._socket or PrivateSocket(server, self._node.config.data_dir)
-        await self._relay.listen(endpoint, self._socket.path, is_shared=self._is_shared)
+        if not self._socket_path:
+            socket = private_socket(partial(bind_unix, server), self._node.config.data_dir)
+            self._socket_path = self._resources.enter_context(socket)
+        await self._relay.listen(endpoint, self._socket_path, is_shared=self._is_shared)
 
     async def close(self, *, quiet_within_s: float, grace_s: float) -> None:
         """Waits for a pause in the calls, and then gives the running ones `grace_s` to end."""
@@ -102,9 +108,7 @@ class GrpcServer:
             await self._server.stop(grace_s or None)
         if self._relay is not None:
             await self._relay.close(grace_s=grace_s)
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        self._resources.close()
 
 
 def server_options(

@@ -8,7 +8,6 @@ process.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import NamedTuple, Protocol
 from urllib.parse import unquote
 
 from cluster.tls_stream import TlsStream
+from node.base.system_calls import open_descriptors
 
 _DESCRIPTORS_PER_TURN = 500
 
@@ -77,11 +77,11 @@ class DirectSockets:
                 missing[address_of(peer)] = peer
             if number % _DESCRIPTORS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        names = await asyncio.to_thread(os.listdir, "/proc/self/fd") if missing else []
-        for number, name in enumerate(reversed(names), 1):  # New sockets tend to be last.
-            address = self._client_at(int(name))
+        descriptors = await asyncio.to_thread(open_descriptors) if missing else []
+        for number, descriptor in enumerate(reversed(descriptors), 1):  # New ones tend to be last.
+            address = self._client_at(descriptor)
             if address in missing:
-                self._descriptors[missing.pop(address)] = int(name)
+                self._descriptors[missing.pop(address)] = descriptor
                 if not missing:
                     break
             if number % _DESCRIPTORS_PER_TURN == 0:

@@ -7,13 +7,14 @@ import os
 
 from cluster.space import ClaimedTotals
 from node.base.config import WORKERS_MAX
+from node.base.system_calls import memory_file
 
 _SIZE = WORKERS_MAX * ClaimedTotals.BYTES_PER_WORKER
 
 
 def create() -> int:
     """Returns a descriptor for the workers to inherit. It takes no disk space."""
-    descriptor = os.memfd_create("claimed-space")
+    descriptor = memory_file("claimed-space")
     os.ftruncate(descriptor, _SIZE)
     return descriptor
 

@@ -15,11 +15,11 @@ WORKER_MODULE = "node.workers"
 
 
 def die_with_parent() -> None:
-    """Asks the kernel to kill this process when the thread that started it ends, if the parent has
-    set PARENT_VARIABLE. Exits if the parent has already died."""
+    """Has this process killed when its parent ends, if that has set PARENT_VARIABLE. On Linux, the
+    parent is the thread that started it. Exits if the parent has already died."""
     parent = os.environ.get(PARENT_VARIABLE)
     if parent is None:
         return
-    kill_at_parent_exit()
+    kill_at_parent_exit(int(parent))
     if os.getppid() != int(parent):
         sys.exit(EXIT_FAILED)

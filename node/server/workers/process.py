@@ -17,7 +17,7 @@ from prometheus_client.core import Metric
 from node.base.background.timing import wait_at_most
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
-from node.base.system_calls import exit_code
+from node.base.system_calls import ended_child, exit_code
 from node.server.workers import channel
 from node.server.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
 
@@ -36,10 +36,10 @@ def reap_orphans(worker_pids: Collection[int]) -> None:
     """Collects the ended processes that process 1 of a container inherits, such as the children of
     a killed worker. It leaves a worker's exit code to `WorkerProcess`."""
     with contextlib.suppress(ChildProcessError):
-        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            if ended.si_pid in worker_pids:
+        while pid := ended_child():
+            if pid in worker_pids:
                 return
-            os.waitpid(ended.si_pid, 0)
+            os.waitpid(pid, 0)
 
 
 class WorkerProcess:

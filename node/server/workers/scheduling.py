@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 
-from node.base.system_calls import has_default_scheduling
+from node.base.system_calls import has_default_scheduling, set_batch_scheduling
 
 _INTERVAL_S = 0.5
 _BUSY_FROM_CORES = 0.6
@@ -45,8 +44,4 @@ class Policy:
         if is_busy == self._is_busy:
             return
         self._is_busy = is_busy
-        old, new = (os.SCHED_OTHER, os.SCHED_BATCH) if is_busy else (os.SCHED_BATCH, os.SCHED_OTHER)
-        for thread in map(int, os.listdir("/proc/self/task")):
-            with contextlib.suppress(ProcessLookupError):  # The thread has ended.
-                if os.sched_getscheduler(thread) == old:
-                    os.sched_setscheduler(thread, new, os.sched_param(0))
+        set_batch_scheduling(is_busy)

@@ -54,7 +54,9 @@ _REMOVAL_CONFIRMED_WITHIN_S = 10.0
 async def supervise(config: NodeConfig) -> int:
     """Serves until a signal or a fatal error, and returns the exit code. Raises StartupError."""
     if sys.platform != "linux":
-        raise startup.BadWorkers("workers: more than one worker needs Linux")
+        raise startup.BadWorkers(
+            "workers: several workers need Linux; use workers=1, or a container"
+        )
     raise_open_files_limit()
     async with contextlib.AsyncExitStack() as resources:
         lock = lock_folder(config.data_dir)

@@ -31,6 +31,7 @@ from pathlib import Path
 
 from cluster.interfaces import StorageError
 from node.base.counters import FLUSH_BOUNDS, Histogram
+from node.base.system_calls import flush_data
 
 _log = logging.getLogger(__name__)
 
@@ -205,7 +206,7 @@ class DurableMark:
 
     def sync(self) -> None:
         """Raises OSError."""
-        os.fdatasync(self._file)
+        flush_data(self._file)
 
     def close(self) -> None:
         self._map.close()

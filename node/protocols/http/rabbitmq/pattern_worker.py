@@ -30,6 +30,7 @@ def _limit(kind: int, most: int) -> None:
 if __name__ == "__main__":
     patterns, flags, names, cpu_seconds = json.load(sys.stdin)
     _limit(resource.RLIMIT_CPU, cpu_seconds)  # At the hard limit, the kernel kills the process.
-    _limit(resource.RLIMIT_AS, _MEMORY_BYTES_MAX)
+    if sys.platform == "linux":  # macOS refuses this limit.
+        _limit(resource.RLIMIT_AS, _MEMORY_BYTES_MAX)
     warnings.simplefilter("error")  # Python only warns about [[:alpha:]].
     json.dump([_positions(pattern, flags, names) for pattern in patterns], sys.stdout)
