@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint lint-darwin released format test test-integration test-in-process test-all \
-  stress test-install test-compatibility \
+  test-summary lint-benchmarks stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
   test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels lock clean
@@ -105,10 +105,13 @@ test-integration: setup
 test-in-process: setup
 	nice $(PYTEST_IN_PROCESS) -m '$(QUICK)' $(CORE_SIMULATIONS) $(IN_PROCESS_TESTS)
 
-test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
-	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
-	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity \
-	  test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt test-clients test-languages test-benchmarks fuzz jepsen
+# CONTRIBUTING.md describes the variables.
+RUN_STAGES = $(PY) -m tests.stages $(if $(SINCE),--since '$(SINCE)') $(patsubst %,'%',$(STAGES))
+test-all: setup ## Run every test in stages, resuming an earlier run on this commit (takes hours)
+	$(RUN_STAGES) $(if $(REPEAT_FAILED),--repeat-failed)
+
+test-summary: setup ## List each stage of test-all with its commit and result
+	@$(RUN_STAGES) --summary
 
 # These tests mostly wait.
 test-compatibility: CLUSTERS = 4
@@ -122,10 +125,12 @@ stress-real: setup ## Run the long tests that use real time
 	$(PYTEST_REAL_NODES) -m '$(BEYOND_QUICK) and not simulated' --ignore tests/stress/test_benchmarks.py \
 	  tests/stress tests/integration
 
+lint-benchmarks:
+	cd bench/compare/amqp_client && test -z "$$(gofmt -l .)" && go vet .
+
 test-benchmarks: CLUSTERS = 2
 test-benchmarks: EXHAUSTIVE = 1
-test-benchmarks: setup ## Run every benchmark scenario at a small size, without judging its figures (needs Go)
-	cd bench/compare/amqp_client && test -z "$$(gofmt -l .)" && go vet .
+test-benchmarks: setup lint-benchmarks ## Run every benchmark scenario at a small size, without judging its figures (needs Go)
 	$(PYTEST_REAL_NODES) --dist worksteal tests/stress/test_benchmarks.py
 
 test-install: setup ## Test installation into empty environments (needs a package index)

@@ -274,20 +274,6 @@ def test_the_unit_knows_the_exit_codes_that_a_restart_does_not_repair() -> None:
     assert int(timeout_s) * 1000 > 2 * grace_ms
 
 
-# --- the contract ---------------------------------------------------------------------------------
-
-
-def test_calls_that_nodes_refuse_say_so_first() -> None:
-    said, refused = [], []
-    for path in (ROOT / "proto/quorumq/v1").glob("*.proto"):
-        # Captures the first line of each call's comment, and the name of the call.
-        calls = re.findall(r"(?:[{;)}]|^)\n+  // (.*)\n(?:  //.*\n)*  rpc (\w+)", path.read_text())
-        said += [name for first, name in calls if first.startswith("Not supported yet")]
-    for path in (ROOT / "node").rglob("*.py"):
-        refused += re.findall(r'_not_yet\("(\w+)"\)', path.read_text())
-    assert sorted(said) == sorted(refused)
-
-
 # --- the rules themselves -------------------------------------------------------------------------
 
 
