@@ -221,9 +221,7 @@ def test_the_table_of_queue_limits_is_what_get_cluster_reports() -> None:
 
 def test_what_comments_refer_to_is_in_the_pages() -> None:
     invariants = (ROOT / "docs/internals/invariants.md").read_text(encoding="utf-8")
-    classes = (
-        (ROOT / "docs/internals/testing.md").read_text(encoding="utf-8").split("## Bug classes")[1]
-    )
+    classes = (ROOT / "tests/bug_classes.md").read_text(encoding="utf-8")
     scenarios = [path.read_text() for path in (ROOT / "tests/scenarios").glob("*.txt")]
     for text in [source.text for source in all_sources()] + scenarios:
         for number in re.findall(r"invariant (\d+)", text):
