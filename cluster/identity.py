@@ -18,6 +18,7 @@ GOOD, REFUSED = b"\0", b"\1"
 # Nodes without a cluster may make and answer these calls.
 OPEN_METHODS_PREFIX = "founding."
 GREET_METHOD = "founding.greet"
+_NO_CLUSTER_YET = "has no cluster yet"
 CLAIM_METHOD = "founding.claim"  # the only call that is allowed between different clusters
 
 
@@ -81,7 +82,7 @@ class Identity:
         method of a call, and empty for other requests.
         """
         if not may_talk(self._cluster_id, hello.cluster_id, method):
-            belongs = "belongs to another cluster" if self._cluster_id else "has no cluster yet"
+            belongs = "belongs to another cluster" if self._cluster_id else _NO_CLUSTER_YET
             raise PeerError(  # the message omits the cluster id, which only members may know
                 "WRONG_CLUSTER", f"node {self.node_id} {belongs}, node {hello.node_id} may not ask"
             )
@@ -94,6 +95,11 @@ class Identity:
     def is_member(self, hello: pb.Hello) -> bool:
         """Returns whether `hello` comes from a node of the same cluster."""
         return may_talk(self._cluster_id, hello.cluster_id)
+
+
+def is_from_empty_node(refusal: PeerError) -> bool:
+    """Returns whether a peer has refused only because it has not joined a cluster yet."""
+    return refusal.code == "WRONG_CLUSTER" and _NO_CLUSTER_YET in refusal.message
 
 
 def decode_hello(frame: bytes) -> pb.Hello:

@@ -16,6 +16,7 @@ from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
 from cluster.founding import REGISTER, Membership
 from cluster.host import Host
+from cluster.identity import is_from_empty_node
 from cluster.interfaces import PeerError, shown
 
 logger = logging.getLogger(__name__)
@@ -135,7 +136,7 @@ class Registration:
                     node_id, REGISTER, registration, timeout_s=_REGISTER_TIMEOUT_S
                 )
             except PeerError as error:
-                if error.code == "WRONG_CLUSTER":
+                if error.code == "WRONG_CLUSTER" and not is_from_empty_node(error):
                     logger.warning("another node has the address of node %d: %s", node_id, error)
                 logger.debug("node %d did not register this one: %s", node_id, error)
         return None

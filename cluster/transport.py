@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable
 from google.protobuf.message import DecodeError
 
 from cluster.frames import Frames, address_of, connect
-from cluster.identity import GREET_METHOD, Identity, answer_of
+from cluster.identity import GREET_METHOD, Identity, answer_of, is_from_empty_node
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
 from cluster.lookups import Lookups
 from cluster.multiplexer import Multiplexer
@@ -228,7 +228,8 @@ class TcpTransport:
 
 
 def _cause_of(trouble: PeerError) -> str:
-    return trouble.message if isinstance(trouble, PeerTlsError) else trouble.code
+    has_several_causes = isinstance(trouble, PeerTlsError) or trouble.code == "WRONG_CLUSTER"
+    return trouble.message if has_several_causes else trouble.code
 
 
 def _greeter_of(greeting: bytes) -> int:
@@ -449,7 +450,11 @@ class _PeerLink:
     def _record_trouble(self, trouble: PeerError | None) -> None:
         """Records why there is no stream, and logs it only when the cause changes."""
         known, self.trouble = self.trouble, trouble
-        if trouble is not None and (known is None or _cause_of(known) != _cause_of(trouble)):
+        if trouble is None or (known is not None and _cause_of(known) == _cause_of(trouble)):
+            return
+        if is_from_empty_node(trouble):
+            logger.info("node %d at %s has not joined yet", self.node_id, self.endpoint)
+        else:
             logger.warning(
                 "no connection to node %d at %s: %s", self.node_id, self.endpoint, trouble
             )

@@ -36,7 +36,9 @@ class Peers:
         self.running: list[TcpTransport | PeerServer] = []
         self.failures: list[object] = []
 
-    async def start(self, node_id: int, tls: TlsTerminator | None) -> Node:
+    async def start(
+        self, node_id: int, tls: TlsTerminator | None, cluster_id: str = CLUSTER
+    ) -> Node:
         async def greet(*_: object) -> bytes:
             member = catalog_pb2.Announcement(node_id=node_id)
             return calls_pb2.GreetResponse(member=member).SerializeToString()
@@ -44,7 +46,7 @@ class Peers:
         def failed(*failure: object) -> None:
             self.failures.append(failure)
 
-        identity = Identity(node_id=node_id, incarnation="i", boot_id="b", cluster_id=CLUSTER)
+        identity = Identity(node_id=node_id, incarnation="i", boot_id="b", cluster_id=cluster_id)
         listener = Listener()
         listener.calls = greet
         transport = TcpTransport(listener, identity, random.Random(1), on_failure=failed, tls=tls)
@@ -160,6 +162,15 @@ async def test_an_unknown_ca_is_explained_on_both_sides(
     assert "it rejected this node: unknown ca" in await trouble(two, one)
     assert "on the peer port failed: its certificate is not trusted" in caplog.text
     assert f"no connection to node 1 at {one.endpoint}: UNREACHABLE: TLS with" in caplog.text
+
+
+@pytest.mark.longer
+async def test_an_empty_peer_causes_a_warning_only_once_it_joins_another_cluster(peers, caplog):
+    one, two = await peers.start(1, None), await peers.start(2, None, cluster_id="")
+    assert "has no cluster yet" in await trouble(one, two)
+    assert "WARNING" not in caplog.text
+    two.identity.cluster_id = "another"
+    await until(lambda: "WRONG_CLUSTER: node 2 belongs to another cluster" in caplog.text)
 
 
 async def test_a_peer_needs_a_certificate(peers: Peers, tls: TlsDirectory) -> None:
