@@ -1,13 +1,11 @@
 // Loads a list of topics, subscriptions or queues of any length. The browser filters and pages a
 // short one, and the node a long one.
 
-import { admin } from "../lib/api.js";
-import { count, plural, size } from "../lib/format.js";
+import { count, plural } from "../lib/format.js";
 import { STATISTICS_MAX } from "../lib/listing.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { setParams, useRoute } from "../lib/router.js";
 import { html, useState } from "../lib/ui.js";
-import { figure } from "./figures.js";
 import { segmented } from "./page.js";
 import { empty, loaded } from "./states.js";
 import { useTokenPage } from "./token-pages.js";
@@ -72,9 +70,6 @@ export function useListing(noun, fetchPage) {
       ]),
     ];
   }
-  /** @param {AbortSignal} signal */
-  const loadTotals = (signal) => admin("GetStatistics", { max_items: 1 }, signal);
-  const totals = useQuery([], loadTotals, SLOW_MS).data?.totals;
   const extent = isLong
     ? `Up to ${count(paging.page_size)} ${noun}s at a time, by ${order}`
     : query.data && plural(rows.length, noun);
@@ -82,7 +77,7 @@ export function useListing(noun, fetchPage) {
     rows,
     isLong,
     show,
-    summary: extent && html`<span>${extent}</span>${totals && totalsText(totals)}`,
+    summary: extent && html`<span>${extent}</span>`,
   };
 }
 
@@ -90,10 +85,4 @@ export function useListing(noun, fetchPage) {
 function rankedBy(order) {
   if (order === "name") return {};
   return { order: /** @type {Api.ListOrder} */ (`LIST_ORDER_${order.toUpperCase()}`) };
-}
-
-/** @param {Api.StatisticsTotals} totals */
-function totalsText(totals) {
-  const stored = figure(totals, totals.stored_bytes, size);
-  return ` · Size of all topics: ${stored} · Their backlog: ${figure(totals, totals.backlog_records)}`;
 }

@@ -1,5 +1,5 @@
 import { createTopic } from "../actions/topics.js";
-import { figureColumn, topicColumns } from "../components/figures.js";
+import { figure, figureColumn, topicColumns } from "../components/figures.js";
 import { useListing } from "../components/listing.js";
 import { badge, button, card, link, Page } from "../components/page.js";
 import { empty } from "../components/states.js";
@@ -8,6 +8,7 @@ import { numeric, table, unsortable } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { duration, shortName, size } from "../lib/format.js";
 import { useListStatistics } from "../lib/listing.js";
+import { SLOW_MS, useQuery } from "../lib/query.js";
 import { topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
@@ -32,11 +33,21 @@ export function placementText({ placement }) {
   return placement === "PLACEMENT_SHARED" ? "Shared" : "Dedicated";
 }
 
+/** @param {Api.StatisticsTotals} totals */
+function totalsText(totals) {
+  const stored = figure(totals, totals.stored_bytes, size);
+  return ` · Size of all topics: ${stored} · Their backlog: ${figure(totals, totals.backlog_records)}`;
+}
+
 export function Topics() {
   const listing = useListing("topic", async (request, signal) => {
     const page = await admin("ListTopics", request, signal);
     return [page.topics, page.next_page_token];
   });
+  /** @param {AbortSignal} signal */
+  const loadTotals = (signal) => admin("GetStatistics", { max_items: 1 }, signal);
+  const totals = useQuery([], loadTotals, SLOW_MS).data?.totals;
+  const summary = listing.summary && html`${listing.summary}${totals && totalsText(totals)}`;
   const { rows, isLong } = listing;
   /** @param {Api.TopicInfo} topic */
   const search = (topic) => shortName(topic.name);
@@ -85,7 +96,7 @@ export function Topics() {
     kind: "primary",
     allowed: can("ADMIN", "*"),
   });
-  return html`<${Page} title="Topics" summary=${listing.summary} actions=${create}>
+  return html`<${Page} title="Topics" summary=${summary} actions=${create}>
     ${card(
       "",
       listing.show(statistics.error, () =>
