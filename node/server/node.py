@@ -576,6 +576,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
         security=SecurityOptions.of(config),
         mqtt=SubscriptionLimits(config.mqtt_subscriptions_max, config.mqtt_subscription_bytes_max),
         protocol_endpoints=config.protocol_endpoints,
+        exposure=tuple(exposure_warnings(config)),
     )
 
 

@@ -182,6 +182,7 @@ class ServiceOptions:
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
     security: SecurityOptions = field(default_factory=SecurityOptions)
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
+    exposure: tuple[str, ...] = ()  # the warnings about unprotected ports
     mqtt: SubscriptionLimits = field(default_factory=SubscriptionLimits)
     records_history: bool = True
     mirror_secrets_dir: Path | None = None
@@ -384,6 +385,7 @@ class Services:
             disk=self._disk,
             tiering=tiering,
             limits={**LIMITS, **self._options.limits},
+            exposure=self._options.exposure,
             counters=self._counters,
             tasks=self._tasks,
         )

@@ -32,7 +32,7 @@ async def store_a_record(servers, **options):
     async with await connect(servers, **options) as client:
         await client.admin.create_topic("t")
         assert (await client.send("t", b"v")).offset == 0
-        assert await client.admin.list_connections()
+        assert (await client.admin.list_connections()).connections
 
 
 async def test_dev_serves_and_locks_its_ports_and_its_node_ends_with_it(tmp_path):

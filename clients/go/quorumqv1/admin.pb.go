@@ -6798,6 +6798,7 @@ type NodeInfo struct {
 	MemoryUsedBytes           uint64                 `protobuf:"varint,55,opt,name=memory_used_bytes,json=memoryUsedBytes,proto3" json:"memory_used_bytes,omitempty"`
 	MemoryAlarm               bool                   `protobuf:"varint,56,opt,name=memory_alarm,json=memoryAlarm,proto3" json:"memory_alarm,omitempty"`
 	DiskFullInMs              *int64                 `protobuf:"varint,57,opt,name=disk_full_in_ms,json=diskFullInMs,proto3,oneof" json:"disk_full_in_ms,omitempty"`
+	Exposure                  *PortExposure          `protobuf:"bytes,58,opt,name=exposure,proto3" json:"exposure,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -7084,6 +7085,57 @@ func (x *NodeInfo) GetDiskFullInMs() int64 {
 	return 0
 }
 
+func (x *NodeInfo) GetExposure() *PortExposure {
+	if x != nil {
+		return x.Exposure
+	}
+	return nil
+}
+
+type PortExposure struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Problems      []string               `protobuf:"bytes,1,rep,name=problems,proto3" json:"problems,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PortExposure) Reset() {
+	*x = PortExposure{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PortExposure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PortExposure) ProtoMessage() {}
+
+func (x *PortExposure) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PortExposure.ProtoReflect.Descriptor instead.
+func (*PortExposure) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+}
+
+func (x *PortExposure) GetProblems() []string {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
 type EncryptionInfo struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	IsComplete       bool                   `protobuf:"varint,1,opt,name=is_complete,json=isComplete,proto3" json:"is_complete,omitempty"`
@@ -7097,7 +7149,7 @@ type EncryptionInfo struct {
 
 func (x *EncryptionInfo) Reset() {
 	*x = EncryptionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7109,7 +7161,7 @@ func (x *EncryptionInfo) String() string {
 func (*EncryptionInfo) ProtoMessage() {}
 
 func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7122,7 +7174,7 @@ func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionInfo.ProtoReflect.Descriptor instead.
 func (*EncryptionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *EncryptionInfo) GetIsComplete() bool {
@@ -7174,7 +7226,7 @@ type SetAsideDirectory struct {
 
 func (x *SetAsideDirectory) Reset() {
 	*x = SetAsideDirectory{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7186,7 +7238,7 @@ func (x *SetAsideDirectory) String() string {
 func (*SetAsideDirectory) ProtoMessage() {}
 
 func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7199,7 +7251,7 @@ func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
 func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SetAsideDirectory) GetPath() string {
@@ -7253,7 +7305,7 @@ type DeleteSetAsideRequest struct {
 
 func (x *DeleteSetAsideRequest) Reset() {
 	*x = DeleteSetAsideRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7265,7 +7317,7 @@ func (x *DeleteSetAsideRequest) String() string {
 func (*DeleteSetAsideRequest) ProtoMessage() {}
 
 func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7278,7 +7330,7 @@ func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
@@ -7297,7 +7349,7 @@ type DeleteSetAsideResponse struct {
 
 func (x *DeleteSetAsideResponse) Reset() {
 	*x = DeleteSetAsideResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7309,7 +7361,7 @@ func (x *DeleteSetAsideResponse) String() string {
 func (*DeleteSetAsideResponse) ProtoMessage() {}
 
 func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7322,7 +7374,7 @@ func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
@@ -7346,7 +7398,7 @@ type TransferProgress struct {
 
 func (x *TransferProgress) Reset() {
 	*x = TransferProgress{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7358,7 +7410,7 @@ func (x *TransferProgress) String() string {
 func (*TransferProgress) ProtoMessage() {}
 
 func (x *TransferProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7371,7 +7423,7 @@ func (x *TransferProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferProgress.ProtoReflect.Descriptor instead.
 func (*TransferProgress) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *TransferProgress) GetDoneBytes() uint64 {
@@ -7429,7 +7481,7 @@ type TransferInfo struct {
 
 func (x *TransferInfo) Reset() {
 	*x = TransferInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7441,7 +7493,7 @@ func (x *TransferInfo) String() string {
 func (*TransferInfo) ProtoMessage() {}
 
 func (x *TransferInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7454,7 +7506,7 @@ func (x *TransferInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferInfo.ProtoReflect.Descriptor instead.
 func (*TransferInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *TransferInfo) GetKind() TransferKind {
@@ -7505,7 +7557,7 @@ type NodeTransfers struct {
 
 func (x *NodeTransfers) Reset() {
 	*x = NodeTransfers{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7517,7 +7569,7 @@ func (x *NodeTransfers) String() string {
 func (*NodeTransfers) ProtoMessage() {}
 
 func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7530,7 +7582,7 @@ func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTransfers.ProtoReflect.Descriptor instead.
 func (*NodeTransfers) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *NodeTransfers) GetLimitBytesPerS() uint64 {
@@ -7577,7 +7629,7 @@ type SetTransferLimitRequest struct {
 
 func (x *SetTransferLimitRequest) Reset() {
 	*x = SetTransferLimitRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7589,7 +7641,7 @@ func (x *SetTransferLimitRequest) String() string {
 func (*SetTransferLimitRequest) ProtoMessage() {}
 
 func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7602,7 +7654,7 @@ func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *SetTransferLimitRequest) GetBytesPerS() uint64 {
@@ -7620,7 +7672,7 @@ type SetTransferLimitResponse struct {
 
 func (x *SetTransferLimitResponse) Reset() {
 	*x = SetTransferLimitResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7632,7 +7684,7 @@ func (x *SetTransferLimitResponse) String() string {
 func (*SetTransferLimitResponse) ProtoMessage() {}
 
 func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7645,7 +7697,7 @@ func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitResponse.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 type OwnRemoteStoreRequest struct {
@@ -7656,7 +7708,7 @@ type OwnRemoteStoreRequest struct {
 
 func (x *OwnRemoteStoreRequest) Reset() {
 	*x = OwnRemoteStoreRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7668,7 +7720,7 @@ func (x *OwnRemoteStoreRequest) String() string {
 func (*OwnRemoteStoreRequest) ProtoMessage() {}
 
 func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7681,7 +7733,7 @@ func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreRequest.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 type OwnRemoteStoreResponse struct {
@@ -7693,7 +7745,7 @@ type OwnRemoteStoreResponse struct {
 
 func (x *OwnRemoteStoreResponse) Reset() {
 	*x = OwnRemoteStoreResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7705,7 +7757,7 @@ func (x *OwnRemoteStoreResponse) String() string {
 func (*OwnRemoteStoreResponse) ProtoMessage() {}
 
 func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7718,7 +7770,7 @@ func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreResponse.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *OwnRemoteStoreResponse) GetChanged() bool {
@@ -7744,7 +7796,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7756,7 +7808,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7769,7 +7821,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -7839,7 +7891,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7851,7 +7903,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7864,7 +7916,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -7901,7 +7953,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7913,7 +7965,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7926,7 +7978,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -7987,7 +8039,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7999,7 +8051,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8012,7 +8064,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -8130,7 +8182,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8142,7 +8194,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8155,7 +8207,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -8181,7 +8233,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8193,7 +8245,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8206,7 +8258,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -8226,7 +8278,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8238,7 +8290,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8251,7 +8303,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -8277,7 +8329,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8289,7 +8341,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8302,7 +8354,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -8322,7 +8374,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8334,7 +8386,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8347,7 +8399,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -8373,7 +8425,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8385,7 +8437,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8398,7 +8450,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -8420,7 +8472,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8432,7 +8484,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8445,7 +8497,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -8485,7 +8537,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8497,7 +8549,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8510,7 +8562,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -8531,7 +8583,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8543,7 +8595,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8556,7 +8608,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -8589,7 +8641,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8601,7 +8653,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8614,7 +8666,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -8635,7 +8687,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8647,7 +8699,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8660,7 +8712,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -8693,7 +8745,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8705,7 +8757,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8718,7 +8770,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -8754,7 +8806,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8766,7 +8818,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8779,7 +8831,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -8919,7 +8971,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8931,7 +8983,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8944,7 +8996,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -8977,7 +9029,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8989,7 +9041,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9002,7 +9054,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -9021,7 +9073,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9033,7 +9085,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9046,7 +9098,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -9065,7 +9117,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9077,7 +9129,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9090,7 +9142,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -9112,7 +9164,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9124,7 +9176,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9137,7 +9189,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -9178,7 +9230,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9190,7 +9242,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9203,7 +9255,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -9234,7 +9286,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9246,7 +9298,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9259,7 +9311,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -9315,7 +9367,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9327,7 +9379,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9340,7 +9392,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -9379,7 +9431,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9391,7 +9443,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9404,7 +9456,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -9470,7 +9522,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9482,7 +9534,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9495,7 +9547,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -9552,7 +9604,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9564,7 +9616,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9577,7 +9629,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -9627,7 +9679,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9639,7 +9691,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9652,7 +9704,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -9759,7 +9811,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9771,7 +9823,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9784,7 +9836,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -9845,7 +9897,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9857,7 +9909,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9870,7 +9922,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -9990,7 +10042,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10002,7 +10054,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10015,7 +10067,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -10059,7 +10111,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10071,7 +10123,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10084,7 +10136,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -10133,7 +10185,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10145,7 +10197,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10158,7 +10210,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -10195,7 +10247,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10207,7 +10259,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10220,7 +10272,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -10268,7 +10320,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10280,7 +10332,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10293,7 +10345,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -10322,7 +10374,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10334,7 +10386,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10347,7 +10399,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -10390,7 +10442,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10402,7 +10454,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10415,7 +10467,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -10467,7 +10519,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10479,7 +10531,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10492,7 +10544,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -10596,7 +10648,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10608,7 +10660,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10621,7 +10673,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -10649,7 +10701,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10661,7 +10713,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10674,7 +10726,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -10721,7 +10773,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10733,7 +10785,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10746,7 +10798,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -10866,7 +10918,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10878,7 +10930,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10891,7 +10943,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -10932,7 +10984,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10944,7 +10996,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10957,7 +11009,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -10997,7 +11049,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11009,7 +11061,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11022,7 +11074,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -11166,7 +11218,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11178,7 +11230,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11191,7 +11243,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -11410,7 +11462,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11422,7 +11474,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11435,7 +11487,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -11537,7 +11589,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11549,7 +11601,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11562,7 +11614,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -11627,7 +11679,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11639,7 +11691,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11652,7 +11704,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -11703,7 +11755,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11715,7 +11767,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11728,7 +11780,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -11776,7 +11828,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11788,7 +11840,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11801,7 +11853,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -12484,7 +12536,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xf1\r\n" +
+	"\x11GetClusterRequest\"\xa7\x0e\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -12524,7 +12576,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12memory_limit_bytes\x186 \x01(\x04R\x10memoryLimitBytes\x12*\n" +
 	"\x11memory_used_bytes\x187 \x01(\x04R\x0fmemoryUsedBytes\x12!\n" +
 	"\fmemory_alarm\x188 \x01(\bR\vmemoryAlarm\x12*\n" +
-	"\x0fdisk_full_in_ms\x189 \x01(\x03H\x03R\fdiskFullInMs\x88\x01\x01\x1aD\n" +
+	"\x0fdisk_full_in_ms\x189 \x01(\x03H\x03R\fdiskFullInMs\x88\x01\x01\x124\n" +
+	"\bexposure\x18: \x01(\v2\x18.quorumq.v1.PortExposureR\bexposure\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
@@ -12532,7 +12585,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13_foreign_cluster_idB\f\n" +
 	"\n" +
 	"_transfersB\x12\n" +
-	"\x10_disk_full_in_ms\"\xbd\x01\n" +
+	"\x10_disk_full_in_ms\"*\n" +
+	"\fPortExposure\x12\x1a\n" +
+	"\bproblems\x18\x01 \x03(\tR\bproblems\"\xbd\x01\n" +
 	"\x0eEncryptionInfo\x12\x1f\n" +
 	"\vis_complete\x18\x01 \x01(\bR\n" +
 	"isComplete\x12\x17\n" +
@@ -13179,7 +13234,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 148)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 149)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(Placement)(0),                        // 1: quorumq.v1.Placement
@@ -13275,100 +13330,101 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*RedriveResponse)(nil),               // 91: quorumq.v1.RedriveResponse
 	(*GetClusterRequest)(nil),             // 92: quorumq.v1.GetClusterRequest
 	(*NodeInfo)(nil),                      // 93: quorumq.v1.NodeInfo
-	(*EncryptionInfo)(nil),                // 94: quorumq.v1.EncryptionInfo
-	(*SetAsideDirectory)(nil),             // 95: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 96: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 97: quorumq.v1.DeleteSetAsideResponse
-	(*TransferProgress)(nil),              // 98: quorumq.v1.TransferProgress
-	(*TransferInfo)(nil),                  // 99: quorumq.v1.TransferInfo
-	(*NodeTransfers)(nil),                 // 100: quorumq.v1.NodeTransfers
-	(*SetTransferLimitRequest)(nil),       // 101: quorumq.v1.SetTransferLimitRequest
-	(*SetTransferLimitResponse)(nil),      // 102: quorumq.v1.SetTransferLimitResponse
-	(*OwnRemoteStoreRequest)(nil),         // 103: quorumq.v1.OwnRemoteStoreRequest
-	(*OwnRemoteStoreResponse)(nil),        // 104: quorumq.v1.OwnRemoteStoreResponse
-	(*WorkerInfo)(nil),                    // 105: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 106: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 107: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 108: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 109: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 110: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 111: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 112: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 113: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 114: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 115: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 116: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 117: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 118: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 119: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 120: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 121: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 122: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 123: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 124: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 125: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 126: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 127: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 128: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 129: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 130: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 131: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 132: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 133: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 134: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 135: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 136: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 137: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 138: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 139: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 140: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 141: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 142: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 143: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 144: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 145: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 146: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 147: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 148: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 149: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 150: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 151: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 152: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 153: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 154: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 155: quorumq.v1.StatisticsSeries
-	nil,                                   // 156: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 157: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 158: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 159: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 160: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 161: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 162: quorumq.v1.Leader
-	(*Error)(nil),                         // 163: quorumq.v1.Error
-	(ListOrder)(0),                        // 164: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),                   // 165: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 166: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 167: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 168: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 169: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 170: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 171: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 172: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 173: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 174: quorumq.v1.Feature
-	(Codec)(0),                            // 175: quorumq.v1.Codec
-	(*Limit)(nil),                         // 176: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 177: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 178: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 179: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 180: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 181: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 182: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 183: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 184: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 185: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 186: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 187: quorumq.v1.ListEventsResponse
+	(*PortExposure)(nil),                  // 94: quorumq.v1.PortExposure
+	(*EncryptionInfo)(nil),                // 95: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 96: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 97: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 98: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 99: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 100: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 101: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 102: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 103: quorumq.v1.SetTransferLimitResponse
+	(*OwnRemoteStoreRequest)(nil),         // 104: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 105: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 106: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 107: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 108: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 109: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 110: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 111: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 112: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 113: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 114: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 115: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 116: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 117: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 118: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 119: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 120: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 121: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 122: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 123: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 124: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 125: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 126: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 127: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 128: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 129: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 130: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 131: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 132: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 133: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 134: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 135: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 136: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 137: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 138: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 139: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 140: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 141: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 142: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 143: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 144: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 145: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 146: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 147: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 148: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 149: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 150: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 151: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 152: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 153: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 154: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 155: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 156: quorumq.v1.StatisticsSeries
+	nil,                                   // 157: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 158: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 159: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 160: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 161: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 162: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 163: quorumq.v1.Leader
+	(*Error)(nil),                         // 164: quorumq.v1.Error
+	(ListOrder)(0),                        // 165: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 166: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 167: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 168: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 169: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 170: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 171: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 172: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 173: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 174: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 175: quorumq.v1.Feature
+	(Codec)(0),                            // 176: quorumq.v1.Codec
+	(*Limit)(nil),                         // 177: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 178: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 179: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 180: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 181: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 182: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 183: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 184: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 185: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 186: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 187: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 188: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -13377,254 +13433,255 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	13,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	14,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	13,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	161, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	162, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	14,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	162, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	163, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	22,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	163, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	164, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	24,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
 	14,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	23,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	164, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	165, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
 	14,  // 17: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	3,   // 18: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	165, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	165, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	166, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	166, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	28,  // 21: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	28,  // 22: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	166, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	167, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	29,  // 24: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	28,  // 25: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	161, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	162, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	29,  // 27: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	163, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	164, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	24,  // 29: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	167, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	168, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
 	29,  // 31: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	37,  // 32: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	167, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	164, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	168, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	165, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
 	29,  // 35: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
 	43,  // 36: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
 	37,  // 37: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	163, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	164, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
 	41,  // 39: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
 	41,  // 40: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
 	42,  // 41: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
 	44,  // 42: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	162, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	163, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	51,  // 44: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	163, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	168, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	164, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	169, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	50,  // 47: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	52,  // 48: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	162, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	166, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	163, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	167, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	54,  // 51: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	169, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	163, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	170, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	164, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	56,  // 54: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	170, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	171, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	60,  // 56: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	60,  // 57: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	64,  // 58: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	171, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	172, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	67,  // 60: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	69,  // 61: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	73,  // 62: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	166, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	166, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	167, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	167, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	77,  // 65: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	172, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	173, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	4,   // 67: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	166, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	167, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	4,   // 69: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	170, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	171, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	83,  // 71: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
 	85,  // 72: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	173, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	174, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
 	87,  // 74: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
 	90,  // 75: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
 	60,  // 76: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	121, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	5,   // 78: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	156, // 79: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	105, // 80: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	95,  // 81: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	94,  // 82: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	100, // 83: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	95,  // 84: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	6,   // 85: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	98,  // 86: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	98,  // 87: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	98,  // 88: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	99,  // 89: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	98,  // 90: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	5,   // 91: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	174, // 92: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	162, // 93: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	93,  // 94: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	107, // 95: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	106, // 96: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	175, // 97: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	176, // 98: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	98,  // 99: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	121, // 100: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	121, // 101: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	121, // 102: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	121, // 103: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	162, // 104: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	162, // 105: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	7,   // 106: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	8,   // 107: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	163, // 108: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	121, // 109: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	121, // 110: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	121, // 111: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	163, // 112: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	60,  // 113: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	130, // 114: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	128, // 115: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	132, // 116: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	135, // 117: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	135, // 118: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	128, // 119: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	9,   // 120: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	170, // 121: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	136, // 122: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	137, // 123: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	138, // 124: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	139, // 125: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	10,  // 126: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 127: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	143, // 128: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	12,  // 129: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	60,  // 130: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	11,  // 131: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	139, // 132: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	177, // 133: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	141, // 134: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	140, // 135: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	142, // 136: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	157, // 137: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	158, // 138: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	145, // 139: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	145, // 140: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	145, // 141: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	147, // 142: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	159, // 143: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	160, // 144: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	24,  // 145: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 146: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	146, // 147: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	148, // 148: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	149, // 149: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	150, // 150: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	151, // 151: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	155, // 152: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	15,  // 153: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	17,  // 154: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	19,  // 155: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	21,  // 156: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	26,  // 157: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	30,  // 158: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	32,  // 159: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	34,  // 160: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	36,  // 161: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	39,  // 162: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	45,  // 163: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	47,  // 164: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 165: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	55,  // 166: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	58,  // 167: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	61,  // 168: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	63,  // 169: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	66,  // 170: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	70,  // 171: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	72,  // 172: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	75,  // 173: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	78,  // 174: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	80,  // 175: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	82,  // 176: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	86,  // 177: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	89,  // 178: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	129, // 179: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	133, // 180: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	144, // 181: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	153, // 182: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	178, // 183: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	179, // 184: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	180, // 185: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	181, // 186: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	92,  // 187: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	109, // 188: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	111, // 189: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	113, // 190: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	115, // 191: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	117, // 192: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	119, // 193: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	96,  // 194: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	101, // 195: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	103, // 196: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	122, // 197: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	124, // 198: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	126, // 199: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	182, // 200: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	16,  // 201: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	18,  // 202: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	20,  // 203: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	25,  // 204: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	27,  // 205: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	31,  // 206: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	33,  // 207: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	35,  // 208: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	38,  // 209: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	40,  // 210: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	46,  // 211: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	48,  // 212: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	53,  // 213: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	57,  // 214: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	59,  // 215: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	62,  // 216: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	65,  // 217: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	68,  // 218: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	71,  // 219: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	74,  // 220: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	76,  // 221: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	79,  // 222: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	81,  // 223: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	84,  // 224: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	88,  // 225: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	91,  // 226: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	131, // 227: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	134, // 228: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	152, // 229: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	154, // 230: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	183, // 231: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	184, // 232: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	185, // 233: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	186, // 234: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	108, // 235: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	110, // 236: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	112, // 237: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	114, // 238: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	116, // 239: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	118, // 240: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	120, // 241: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	97,  // 242: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	102, // 243: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	104, // 244: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	123, // 245: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	125, // 246: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	127, // 247: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	187, // 248: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	201, // [201:249] is the sub-list for method output_type
-	153, // [153:201] is the sub-list for method input_type
-	153, // [153:153] is the sub-list for extension type_name
-	153, // [153:153] is the sub-list for extension extendee
-	0,   // [0:153] is the sub-list for field type_name
+	157, // 79: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	106, // 80: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	96,  // 81: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	95,  // 82: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	101, // 83: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	94,  // 84: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	96,  // 85: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	6,   // 86: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	99,  // 87: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	99,  // 88: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	99,  // 89: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	100, // 90: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	99,  // 91: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	5,   // 92: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	175, // 93: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	163, // 94: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	93,  // 95: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	108, // 96: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	107, // 97: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	176, // 98: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	177, // 99: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	99,  // 100: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	122, // 101: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 102: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 103: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 104: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	163, // 105: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	163, // 106: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	7,   // 107: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	8,   // 108: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	164, // 109: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	122, // 110: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 111: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 112: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	164, // 113: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	60,  // 114: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	131, // 115: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	129, // 116: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	133, // 117: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	136, // 118: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	136, // 119: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	129, // 120: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	9,   // 121: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	171, // 122: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	137, // 123: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	138, // 124: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	139, // 125: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	140, // 126: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	10,  // 127: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 128: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	144, // 129: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	12,  // 130: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	60,  // 131: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	11,  // 132: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	140, // 133: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	178, // 134: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	142, // 135: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	141, // 136: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	143, // 137: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	158, // 138: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	159, // 139: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	146, // 140: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	146, // 141: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	146, // 142: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	148, // 143: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	160, // 144: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	161, // 145: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	24,  // 146: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 147: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	147, // 148: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	149, // 149: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	150, // 150: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	151, // 151: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	152, // 152: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	156, // 153: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	15,  // 154: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	17,  // 155: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	19,  // 156: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	21,  // 157: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	26,  // 158: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	30,  // 159: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	32,  // 160: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	34,  // 161: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	36,  // 162: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	39,  // 163: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	45,  // 164: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	47,  // 165: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 166: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	55,  // 167: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	58,  // 168: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	61,  // 169: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	63,  // 170: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	66,  // 171: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	70,  // 172: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	72,  // 173: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	75,  // 174: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	78,  // 175: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	80,  // 176: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	82,  // 177: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	86,  // 178: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	89,  // 179: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	130, // 180: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	134, // 181: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	145, // 182: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	154, // 183: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	179, // 184: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	180, // 185: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	181, // 186: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	182, // 187: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	92,  // 188: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	110, // 189: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	112, // 190: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	114, // 191: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	116, // 192: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	118, // 193: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	120, // 194: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	97,  // 195: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	102, // 196: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	104, // 197: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	123, // 198: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	125, // 199: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	127, // 200: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	183, // 201: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	16,  // 202: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	18,  // 203: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	20,  // 204: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	25,  // 205: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	27,  // 206: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	31,  // 207: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	33,  // 208: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	35,  // 209: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	38,  // 210: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	40,  // 211: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	46,  // 212: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	48,  // 213: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	53,  // 214: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	57,  // 215: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	59,  // 216: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	62,  // 217: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	65,  // 218: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	68,  // 219: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	71,  // 220: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	74,  // 221: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	76,  // 222: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	79,  // 223: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	81,  // 224: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	84,  // 225: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	88,  // 226: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	91,  // 227: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	132, // 228: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	135, // 229: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	153, // 230: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	155, // 231: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	184, // 232: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	185, // 233: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	186, // 234: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	187, // 235: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	109, // 236: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	111, // 237: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	113, // 238: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	115, // 239: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	117, // 240: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	119, // 241: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	121, // 242: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	98,  // 243: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	103, // 244: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	105, // 245: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	124, // 246: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	126, // 247: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	128, // 248: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	188, // 249: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	202, // [202:250] is the sub-list for method output_type
+	154, // [154:202] is the sub-list for method input_type
+	154, // [154:154] is the sub-list for extension type_name
+	154, // [154:154] is the sub-list for extension extendee
+	0,   // [0:154] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -13681,35 +13738,35 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[77].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[85].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[95].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[104].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[105].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[120].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[121].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[122].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[124].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[123].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[133].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[136].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[131].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[137].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[138].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   148,
+			NumMessages:   149,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

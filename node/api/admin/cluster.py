@@ -62,6 +62,7 @@ class AdminCluster:
     access: CatalogAccess
     disk: DiskRoom
     limits: Mapping[str, int]
+    exposure: tuple[str, ...]  # the warnings about this node's unprotected ports
     counters: NodeCounters
 
     def __post_init__(self) -> None:
@@ -191,6 +192,7 @@ class AdminCluster:
             memory_alarm=bool(self.counters.memory_alarm_now),
             under_replicated_partitions=under_replicated,
             out_of_sync_node_ids=sorted(out_of_sync),
+            exposure=pb.PortExposure(problems=self.exposure),
             lists_no_peers=self.cluster.lists_no_peers,
             salvaged_replicas=salvaged,
             has_current_catalog=self.cluster.controller.has_refreshed,

@@ -48,7 +48,7 @@ from node.store.storage.disk_watch import DiskRoom
 
 class AdminService:
     """Holds one service for each kind of resource. `find_queue` looks up a queue that this node
-    leads, and `limits` are the limits that GetCluster reports."""
+    leads, and GetCluster reports `limits` and `exposure`."""
 
     def __init__(
         self,
@@ -63,6 +63,7 @@ class AdminService:
         disk: DiskRoom,
         tiering: TieringChecks,
         limits: Mapping[str, int],
+        exposure: tuple[str, ...],
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
@@ -75,7 +76,7 @@ class AdminService:
         self.topics = AdminTopics(cluster, router, access, growth, tiering)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, router, access)
-        self.cluster = AdminCluster(cluster, router, access, disk, limits, counters)
+        self.cluster = AdminCluster(cluster, router, access, disk, limits, exposure, counters)
         self.operations = AdminOperations(
             cluster, router, access, self.cluster.leader_view, replication
         )

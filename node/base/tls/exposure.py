@@ -1,4 +1,4 @@
-"""Finds what a node's settings leave unprotected, for the warnings at startup."""
+"""Finds what a node's settings leave unprotected, for its log and for `cluster health`."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ def exposure_warnings(config: NodeConfig) -> Iterator[str]:
     remedy = "set tls_mode=required" if config.tls_cert_file else "see `quorumq tls init`"
     ports = [(setting, getattr(config, setting)) for setting in _WITHOUT_TLS]
     ports += [(f"{one.setting}_listen", one.listen) for one in config.protocol_listeners]
+    ports.append(("worker_listen", config.worker_listen))
     exposed = [(setting, at) for setting, at in ports if at and not _is_loopback(at)]
     for setting, endpoint in exposed:
         if config.tls_mode != "required":

@@ -132,7 +132,12 @@ def status(workers: bool) -> None:
 
 @command.command("health")
 @option.flag("--strict", help="Also exit with code 1 if there are warnings.")
-def health(strict: bool) -> int:
+@option.flag(
+    "--production",
+    help="Like --strict, and also warn of nodes without a memory limit, and of ports beyond"
+    " loopback without TLS or authentication.",
+)
+def health(strict: bool, production: bool) -> int:
     """Check cluster health; exit with code 1 if unhealthy.
 
     A cluster is healthy when the controller has a leader, every node is reachable with all of its
@@ -156,6 +161,8 @@ def health(strict: bool) -> int:
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
     warnings = warnings_of(cluster) + of_resources
+    if production:
+        warnings += production_warnings(cluster)
     output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
@@ -165,7 +172,21 @@ def health(strict: bool) -> int:
         sys.stdout.flush()
         for warning in warnings:
             failures.warn(warning)
-    return failures.OTHER if problems or (strict and warnings) else failures.OK
+    return failures.OTHER if problems or ((strict or production) and warnings) else failures.OK
+
+
+def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
+    """Names the settings that suit only development, and the nodes whose settings are unknown."""
+    warnings = []
+    for node in cluster.nodes:
+        name = f"node {node.node_id}"
+        if not node.HasField("exposure"):
+            warnings.append(f"{name} was not checked: it did not answer, or runs an older release")
+            continue
+        warnings += [f"{name}: {shown(problem)}" for problem in node.exposure.problems]
+        if not node.memory_limit_bytes:
+            warnings.append(f"{name} has no memory limit; set memory_limit")
+    return warnings
 
 
 async def dead_letter_warnings(client: Client) -> list[str]:

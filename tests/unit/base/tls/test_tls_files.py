@@ -191,6 +191,7 @@ def test_warnings_name_what_is_unprotected() -> None:
 
     public = {"listen": "0.0.0.0:1", "advertise": "a.example:1", "peer_listen": "a.example:2"}
     assert warned(listen="[::1]:1", metrics_listen="localhost:3") == []
+    assert warned(worker_listen="a.example:4") == ["plaintext", "clients"]
     assert warned(**public) == ["plaintext", "plaintext", "clients"]
     assert warned(**public, **FILES, auth_mode="permissive") == ["clients"]
     assert (
