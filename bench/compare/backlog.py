@@ -22,6 +22,7 @@ from bench.compare.amqp_driver import (
 from bench.compare.driver import NODES
 from bench.compare.install import AMQP_PROTOCOL, amqp_client_program, broker_folder
 from bench.usage import cpu_s, disk_bytes, machine_cpu_s, peak_rss_mb
+from cluster.tasks import TaskGroup
 
 _BODY_BYTES = 1_000
 _UNCONFIRMED_MAX = 4_000
@@ -125,13 +126,10 @@ class _BacklogRun:
     @asynccontextmanager
     async def _sampled(self, queue: DrivenQueue) -> AsyncIterator[None]:
         """Samples the nodes during the block and at its end."""
-        watcher = asyncio.create_task(self._watch(queue))
-        try:
+        async with TaskGroup("backlog") as tasks:
+            tasks.start(self._watch(queue), name="samples")
             yield
-        finally:
-            watcher.cancel()
-            with suppress(asyncio.CancelledError):
-                await watcher
+            tasks.cancel()
         self._sample()
 
     async def _watch(self, queue: DrivenQueue) -> None:

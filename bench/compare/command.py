@@ -113,11 +113,7 @@ def compare(
         if not report_only:
             output.mkdir(parents=True, exist_ok=True)
             if _ISOLATED_VARIABLE not in os.environ:
-                require("unshare", "ip")
-                for peer in filter(PEERS.__contains__, peers):
-                    install(peer, cache)
-                if BACKLOG in peers:
-                    install(AMQP_PROTOCOL, cache)
+                _install_all(peers, cache)
                 _restart_isolated()
             rounds_max = max(rounds, rounds_max or 0)
             for peer in peers:
@@ -132,6 +128,14 @@ def compare(
         raise click.ClickException(str(error)) from error
     except asyncio.CancelledError:
         raise click.Abort from None
+
+
+def _install_all(peers: tuple[str, ...], cache: Path) -> None:
+    require("unshare", "ip")
+    for peer in filter(PEERS.__contains__, peers):
+        install(peer, cache)
+    if BACKLOG in peers:
+        install(AMQP_PROTOCOL, cache)
 
 
 def _check_page(page: Path) -> None:
