@@ -19,8 +19,11 @@ from node.log.produce.pauses import LaggingQueues
 from node.v1 import consume_pb2 as pb
 
 PAUSE_S_MAX = 2.0
-# A consumer is starved if it waits for the broker for more than this share of its time.
-_WAITING_SHARE = 0.5
+# A consumer is starved if it waits for the broker for more than this share of its time. It is low
+# because the time for which deliveries and acknowledgements sit in a busy node's sockets is missed.
+_WAITING_SHARE = 0.2
+# A native consumer may be working on other records while some of its credit is being settled.
+_SETTLING_WEIGHT = 0.5
 _TOLERATED_S = 0.2  # It must exceed that share for a while, so that one slow flush has no effect.
 # A smaller window limits its consumer even on an idle broker, so its waiting counts for less.
 _WINDOW_RECORDS_MIN = 16
@@ -33,7 +36,8 @@ _RATE_S = 0.5  # the time constant of the average delivery rate
 class WaitMeter:
     """Measures how long the consumers of a shared session wait for the broker, on their node.
 
-    Time counts in proportion to the part of their windows that is empty.
+    Time counts with the square of the part of their windows that is empty, because a consumer with
+    a partly filled window still has work.
     """
 
     def __init__(self) -> None:
@@ -45,7 +49,7 @@ class WaitMeter:
     def observe(self, room: int, held: int, room_max: int) -> None:
         """Takes the present state. The node counts at most `room_max` for one consumer."""
         now = self._now()
-        self.total_us += int(1e6 * self._empty_share * (now - self._observed_at))
+        self.total_us += int(1e6 * self._empty_share**2 * (now - self._observed_at))
         self._observed_at = now
         self._empty_share = room / max(room + held, min(_WINDOW_RECORDS_MIN, room_max))
 
@@ -105,7 +109,7 @@ class QueueFlowControl(LeaderPart):
         window = consumer.window_share
         if window > _WINDOW_RECORDS_MIN:
             records = count_acknowledged(self._queue.leases, consumer.number, request.settled, {})
-            share = min(1, records / window)
+            share = _SETTLING_WEIGHT * min(1, records / window)
             outcomes.add_done_callback(partial(self._settled, consumer, share, self._now()))
 
     def _settled(self, consumer: AttachedConsumer, share: float, since: float, _: object) -> None:

@@ -32,7 +32,7 @@ class SharedSession:
             session_timeout_ms=30_000,
             message_bytes_max=1 << 20,
         )
-        await self.link.write(link_pb.ConsumeLinkRequest(open=opened))
+        self.link.send(link_pb.ConsumeLinkRequest(open=opened))
         presence = {"consumers": consumers, "is_exclusive": is_exclusive}
         return await self._ask(attach={"group_id": self.queue.group_id, "presence": presence})
 
@@ -41,9 +41,12 @@ class SharedSession:
 
     async def _ask(self, **request):
         """Returns whether the presence was admitted."""
-        await self.link.write(link_pb.ConsumeLinkRequest(**request))
-        while not (response := await anext(self.link)).HasField("presence_result"):
+        self.link.send(link_pb.ConsumeLinkRequest(**request))
+        responses = asyncio.Queue()
+        reading = asyncio.ensure_future(self.link.dispatch(responses.put_nowait))
+        while not (response := await responses.get()).HasField("presence_result"):
             assert not response.HasField("detached"), response
+        reading.cancel()
         await asyncio.sleep(0.1)  # The partition records it.
         return not response.presence_result.is_refused
 

@@ -25,8 +25,8 @@ async def test_a_consumer_counts_while_its_session_is_being_opened(cluster):
             "session_timeout_ms": 30_000,
             "message_bytes_max": 1 << 20,
         }
-        await link.write(link_pb.ConsumeLinkRequest(open=opened))
-        await link.write(link_pb.ConsumeLinkRequest(attach={"group_id": queue.group_id}))
+        link.send(link_pb.ConsumeLinkRequest(open=opened))
+        link.send(link_pb.ConsumeLinkRequest(attach={"group_id": queue.group_id}))
     assert not await SharedSession(queue, "shared").attach(1, is_exclusive=True)
     await asyncio.sleep(1)
     assert (await queue.info()).consumers == 2
