@@ -1,4 +1,4 @@
-"""Keeps the flushes and Python calls of a message's whole life within budgets."""
+"""Keeps the flushes, entries, frames and Python calls of a message's whole life within budgets."""
 
 import pytest
 
@@ -8,13 +8,23 @@ from tests.tiers import tiered
 
 FLUSHES_MAX = 1.2
 BUDGETS = [
-    ("small", "amqp", 1_630),
-    ("small", "native", 1_770),
-    ("small", "mqtt", 2_100),
-    ("small", "amqp10", 1_720),
-    ("small", "openwire", 2_110),
-    ("small", "stomp", 1_830),
-    ("turns", "amqp", 1_550),
+    ("small", "amqp", 1_540),
+    ("small", "native", 1_710),
+    ("small", "mqtt", 2_020),
+    ("small", "amqp10", 1_650),
+    ("small", "openwire", 1_980),
+    ("small", "stomp", 1_710),
+    ("turns", "amqp", 1_430),
+]
+# The Raft entries and the calls for each of 50 simultaneous messages to 50 queues.
+SIMULTANEOUS_BUDGETS = [
+    ("amqp", 0.3, 930),
+    ("amqp10", 0.3, 1_100),
+    ("openwire", 0.3, 1_470),
+    ("stomp", 0.3, 1_260),
+    ("mqtt", 0.3, 1_070),
+    ("native-shared", 0.3, 500),
+    ("native", 2, 660),  # Each topic has its own log.
 ]
 
 
@@ -24,4 +34,17 @@ async def test_a_message_stays_within_its_budgets(cluster, *, shape, protocol, c
     cost = await SHAPES[shape].measure(cluster, PROTOCOLS[protocol])
     # The lower bounds show that the work was counted, and ask for a budget to follow a gain.
     assert 0.9 < cost.flushes <= FLUSHES_MAX, str(cost)
+    assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "entries_max", "calls_max"), tiered(SIMULTANEOUS_BUDGETS, longer=6)
+)
+@with_fixed_delays
+async def test_simultaneous_messages_share_entries_and_frames(
+    cluster, *, protocol, entries_max, calls_max
+):
+    cost = await SHAPES["simultaneous"].measure(cluster, PROTOCOLS[protocol])
+    assert 0 < cost.entries <= entries_max, str(cost)
+    assert 0 < cost.forwarded <= 1, str(cost)
     assert 0.8 * calls_max < cost.calls <= calls_max, str(cost)
