@@ -174,6 +174,7 @@ class LeaderLink:
             self._pending_acks -= 1
             if outcomes.exception() is None:
                 answer(outcomes.result())
+                self._pump.advance()  # The answer shares a frame with the deliveries of its entry.
 
         if (attached := self._attached.get(partition)) is None:
             return False
@@ -228,7 +229,6 @@ class LeaderLink:
         result.number = number
         result.outcomes = outcomes
         self._responses.append(response)
-        self._pump.advance()  # It then shares a frame with the deliveries of its entry.
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
