@@ -22,7 +22,6 @@ from bench.compare.amqp_driver import (
 from bench.compare.driver import NODES
 from bench.compare.install import AMQP_PROTOCOL, amqp_client_program, broker_folder
 from bench.usage import cpu_s, disk_bytes, machine_cpu_s, peak_rss_mb
-from cluster.tasks import TaskGroup
 
 _BODY_BYTES = 1_000
 _UNCONFIRMED_MAX = 4_000
@@ -47,14 +46,14 @@ class BacklogFigures:
     others_cpu_percent: float = 0  # of one core, without the nodes and the client
 
 
-async def quorumq_backlog(
+async def measure_quorumq(
     cache: Path, messages: int, environment: Mapping[str, str]
 ) -> BacklogFigures:
     async with LaunchedCluster(nodes=NODES, amqp=True, environment=environment) as cluster:
         return await _BacklogRun(QuorumqAmqpNodes(cluster)).measure(cache, messages)
 
 
-async def rabbitmq_backlog(cache: Path, messages: int) -> BacklogFigures:
+async def measure_rabbitmq(cache: Path, messages: int) -> BacklogFigures:
     with TemporaryDirectory(prefix="bench-backlog-") as folder:
         async with rabbitmq_nodes(broker_folder(AMQP_PROTOCOL, cache), Path(folder)) as nodes:
             return await _BacklogRun(nodes).measure(cache, messages)
@@ -126,10 +125,10 @@ class _BacklogRun:
     @asynccontextmanager
     async def _sampled(self, queue: DrivenQueue) -> AsyncIterator[None]:
         """Samples the nodes during the block and at its end."""
-        async with TaskGroup("backlog") as tasks:
-            tasks.start(self._watch(queue), name="samples")
+        async with asyncio.TaskGroup() as tasks:
+            watcher = tasks.create_task(self._watch(queue))
             yield
-            tasks.cancel()
+            watcher.cancel()
         self._sample()
 
     async def _watch(self, queue: DrivenQueue) -> None:

@@ -14,7 +14,7 @@ import uvloop
 
 from bench.cluster import ClusterFailed, checkout_environment
 from bench.compare.amqp_workloads import CONNECTIONS
-from bench.compare.backlog import quorumq_backlog, rabbitmq_backlog
+from bench.compare.backlog import measure_quorumq, measure_rabbitmq
 from bench.compare.brokers import NEEDS_PEER, checkout_name
 from bench.compare.install import (
     AMQP_PROTOCOL,
@@ -197,13 +197,13 @@ async def _measure_backlog(cache: Path, output: Path, messages: int, checkout: P
         f"{title} against quorumq {__version__} with the same client on {os.cpu_count()} cores,"
         f" in one run with {messages:,} messages."
     )
-    runs = {"quorumq": asdict(await quorumq_backlog(cache, messages, {}))}
+    runs = {"quorumq": asdict(await measure_quorumq(cache, messages, {}))}
     save_backlog(output, conditions, runs)  # The other run may fail.
     if checkout:
-        figures = await quorumq_backlog(cache, messages, checkout_environment(checkout))
+        figures = await measure_quorumq(cache, messages, checkout_environment(checkout))
         runs[checkout_name(checkout)] = asdict(figures)
     else:
-        runs["RabbitMQ"] = asdict(await rabbitmq_backlog(cache, messages))
+        runs["RabbitMQ"] = asdict(await measure_rabbitmq(cache, messages))
     save_backlog(output, conditions, runs)
 
 

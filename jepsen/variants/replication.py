@@ -201,8 +201,9 @@ REPLICATION = (
                 "        if core.role is not Role.LEADER:\n"
                 "            if self._notified_leader_term:\n",
                 "        if core.role is not Role.LEADER:\n"
-                "            while self._pending:\n"
-                '                _fail(self._pending.popleft()[2], ProposalLost("deposed"))\n'
+                "            from cluster.proposals import ProposalLost, _fail\n"
+                "            while pending := self._proposals.pending:\n"
+                '                _fail(pending.popleft()[2], ProposalLost, "deposed")\n'
                 "            if self._notified_leader_term:\n",
             ),
         ),

@@ -9,7 +9,7 @@ from dataclasses import asdict
 
 import pytest
 
-from bench.compare.backlog import quorumq_backlog
+from bench.compare.backlog import measure_quorumq
 from bench.compare.install import build_amqp_client
 from bench.compare.results import publish_results, save_backlog
 from bench.counts.command import OPERATIONS
@@ -41,7 +41,7 @@ async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str
 @pytest.mark.timeout(300)
 async def test_a_backlog_is_filled_restarted_drained_and_reported(tmp_path) -> None:
     build_amqp_client(tmp_path)
-    figures = asdict(await quorumq_backlog(tmp_path, 2_345, {}))
+    figures = asdict(await measure_quorumq(tmp_path, 2_345, {}))
     save_backlog(tmp_path, "", {"quorumq": figures})
     assert f"| {figures['peak_rss_mb']:,.0f} |" in publish_results(tmp_path, None)
     del figures["others_cpu_percent"]

@@ -117,7 +117,8 @@ async def test_the_consumed_head_of_a_backlog_goes_without_rewriting_blobs(store
         store.trim(log, 1 / 3)
     await store.reclaim()
     assert store.used_bytes() < 19.5 * MIB
-    assert sum(store.rewritten_blob_bytes()) <= MIB
+    # Only the file at the boundary is rewritten. Its size depends on the timing of the flushes.
+    assert sum(store.rewritten_blob_bytes()) <= 4 * MIB
 
 
 @pytest.mark.parametrize("is_counted", [True, pytest.param(False, marks=pytest.mark.longer)])
