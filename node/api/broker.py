@@ -158,7 +158,7 @@ class BrokerApi:
         self, request: pb.PullRequest, context: RequestContext
     ) -> wire.PullResponse:
         with context.client.poll(context.qualify(request.topic), request.subscription) as source:
-            response = await self._consume.pull(request, context)
+            response = await self._consume.pull(request, context, context.origin().connection_id)
         for delivery in response.deliveries:
             context.client.pulled(source, delivery)
         return response

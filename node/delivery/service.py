@@ -269,11 +269,15 @@ class ConsumeService:
             raise bad_request("subscription", text)
         return topic, subscription
 
-    async def pull(self, request: pb.PullRequest, call: Call) -> wire.PullResponse:
+    async def pull(
+        self, request: pb.PullRequest, call: Call, connection_id: str = ""
+    ) -> wire.PullResponse:
         """Leases records to a caller without a stream."""
         topic, subscription = await self.pulled_queue(request, Deadline.of(call))
         session_id = request.session_id or new_session_id(self._random)
-        return await self._pulling.pull(topic, subscription, request, session_id, call)
+        return await self._pulling.pull(
+            topic, subscription, request, session_id, call, connection_id
+        )
 
     async def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
         """Returns what leases and settles records for one member of a Kafka share group."""

@@ -557,6 +557,7 @@ class Services:
         exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
+        lagging = self._consuming.dispatchers.lagging
         groups, share_groups, group_configs = self._new_group_apis()
         queues = QueueApi(self._queues, admission, self._admin.ranking)
         renaming = StreamRenaming(router, access, self._random)
@@ -582,7 +583,7 @@ class Services:
             backup=BackupApi(exporter, importer, self._arrivals, admission),
             publisher=self._new_publish_api(),
             log_writing=self._new_log_writing_api(),
-            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
+            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission, lagging),
             queues=queues,
             routing=routing,
             consuming=ConsumingApi(admission),

@@ -14,6 +14,8 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.delivery.stream.flow_control import ReaderFlowControl, Readers
+from node.log.produce.pauses import LaggingQueues
 from node.log.read.fetch import ASK_S, FetchService
 from node.log.read.fetch import FetchedPartition as FetchedPartition
 from node.log.read.newest import NewestRecords
@@ -35,8 +37,10 @@ class LogReadingApi:
     _newest: NewestRecords
     _router: PartitionRouter
     _admission: Admission
+    _lagging: LaggingQueues
 
     def __post_init__(self) -> None:
+        self._readers: Readers = {}
         self.replicas = self._service.replicas
         self.newest_created = self._admission.query(
             "ListOffsets", self._newest.newest_created, DESCRIBE_OFFSETS
@@ -88,6 +92,20 @@ class LogReadingApi:
         context.client.delivered += records
         if context.authorizer is not None:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+
+    def control_flow(
+        self, fetched: FetchedPartition, first: int, waited_s: float, context: RequestContext
+    ) -> None:
+        """Reports that a response has records from `first` on, and took `waited_s` to fill."""
+        is_behind = fetched.offset < fetched.readable_end
+        if fetched.local is None or not (is_behind or self._readers):
+            return
+        connection_id = context.origin().connection_id
+        flow = self._readers.get((fetched.group_id, connection_id))
+        if flow is None and is_behind:
+            flow = ReaderFlowControl(fetched.local, connection_id, self._lagging, self._readers)
+        if flow is not None:
+            flow.fetched(first, waited_s)
 
     async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
         """Sets the topic and the Raft group of each partition, or its refusal."""

@@ -8,6 +8,7 @@ consumers. log/produce/pauses.py applies the pauses.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from functools import partial
 from math import exp
 
@@ -19,6 +20,7 @@ from node.log.produce.pauses import LaggingQueues
 from node.v1 import consume_pb2 as pb
 
 PAUSE_S_MAX = 2.0
+REPLAY_S = 5.0  # A consumer that needs longer for an old backlog is replaying history.
 # A consumer is starved if it waits for the broker for more than this share of its time. It is low
 # because the time for which deliveries and acknowledgements sit in a busy node's sockets is missed.
 _WAITING_SHARE = 0.2
@@ -27,6 +29,8 @@ _SETTLING_WEIGHT = 0.5
 _TOLERATED_S = 0.2  # It must exceed that share for a while, so that one slow flush has no effect.
 # A smaller window limits its consumer even on an idle broker, so its waiting counts for less.
 _WINDOW_RECORDS_MIN = 16
+BATCH_RECORDS_MIN = 10  # The same holds for a smaller pull, whose waiting does not count at all.
+_CALLERS_MAX = 256
 _BACKLOG_S = 0.05  # A backlog that is delivered in this time causes no pause.
 _PUBLISHED_SHARE = 0.75  # of the delivery rate, while the backlog is larger
 _BURST_S = 0.25  # Publishers can save up their share for this long.
@@ -34,114 +38,91 @@ _RATE_S = 0.5  # the time constant of the average delivery rate
 
 
 class WaitMeter:
-    """Measures how long the consumers of a shared session wait for the broker, on their node.
-
-    Time counts with the square of the part of their windows that is empty, because a consumer with
-    a partly filled window still has work.
-    """
+    """Measures how long the consumers of a shared session wait for the broker, on their node."""
 
     def __init__(self) -> None:
         self.total_us = 0
         self._now = asyncio.get_running_loop().time
         self._observed_at = 0.0
-        self._empty_share = 0.0
+        self._weight = 0.0
 
     def observe(self, room: int, held: int, room_max: int) -> None:
         """Takes the present state. The node counts at most `room_max` for one consumer."""
         now = self._now()
-        self.total_us += int(1e6 * self._empty_share**2 * (now - self._observed_at))
+        self.total_us += int(1e6 * self._weight * (now - self._observed_at))
         self._observed_at = now
-        self._empty_share = room / max(room + held, min(_WINDOW_RECORDS_MIN, room_max))
+        self._weight = waiting_weight(room, held, room_max)
 
 
-class QueueFlowControl(LeaderPart):
+def waiting_weight(room: int, held: int, room_max: int = _WINDOW_RECORDS_MIN) -> float:
+    """Returns the share of a consumer's time that counts as waiting. It is the square of the empty
+    part of its window, because a consumer with a partly filled window still has work."""
+    return (room / max(room + held, min(_WINDOW_RECORDS_MIN, room_max))) ** 2
+
+
+class FlowControl(ABC):
     """Limits publishing to the delivery rate while a consumer is starved, on the queue's leader.
 
-    It is active from an acknowledgement that finds a backlog, until the queue has had none for a
+    It is active from a consumer's request that finds a backlog, until the queue has had none for a
     while. Waiting moves a consumer's `starved_until` ahead, so that this time outruns the clock
     only if the consumer exceeds _WAITING_SHARE. No pause lasts beyond it.
     """
 
-    def __init__(self, context: QueueContext, lagging: LaggingQueues, group_id: int) -> None:
-        super().__init__(context)
+    def __init__(self, lagging: LaggingQueues, group_id: int, key: int | str) -> None:
         self.is_active = False
         self._lagging = lagging
         self._group_id = group_id
+        self._key = key
         self._now = asyncio.get_running_loop().time
         self._timer = Timer()
         self._active_since = 0.0
+        self._history_end = 0  # the count of deliveries at which the initial backlog is gone
         self._starved_until = 0.0  # the latest of all consumers
         self._paused_until = 0.0
         self._rate = _DeliveryRate()
 
-    def acknowledged(
-        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
-    ) -> None:
-        """Takes an acknowledgement that has just arrived."""
-        if outcomes.done():
-            return  # The leader has ended.
+    @abstractmethod
+    def _progress(self) -> tuple[int, int]:
+        """Returns a running count of the delivered records, and the number of ready ones."""
+
+    @abstractmethod
+    def _has_consumers(self) -> bool:
+        """Returns False if the consumers are known to have left."""
+
+    def _observe(self) -> float:
+        """Becomes active, updates the delivery rate, and returns the time."""
         now = self._now()
+        delivered, ready = self._progress()
         if not self.is_active:
-            self._start(now)
-        self._rate.observe(
-            now, self._consumers.selector.granted_records, self._scheduler.supply.records
-        )
-        if consumer.is_shared:
-            self._take_report(consumer, request.waited_us, now)
-        elif self._scheduler.supply.records:
-            self._time_settlement(consumer, request, outcomes)
+            self.is_active = True
+            self._active_since = now
+            self._history_end = delivered + ready
+            self._lagging.setdefault(self._group_id, {})[self._key] = self._charge
+            self._timer.start(PAUSE_S_MAX, self._review)
+        self._rate.observe(now, delivered, ready)
+        return now
 
-    def _take_report(self, consumer: AttachedConsumer, total_us: int, now: float) -> None:
-        pace = consumer.pace
-        waited_s = (total_us - pace.waited_us) / 1e6
-        if self._rate.empty_at > pace.reported_at:
-            # Waiting at an empty queue shows neither that a consumer is starved nor the opposite.
-            waited_s = min(waited_s, _WAITING_SHARE * (now - pace.reported_at))
-        if pace.reported_at >= self._active_since:
-            self._add_waiting(consumer, waited_s, pace.reported_at)
-        pace.waited_us = total_us
-        pace.reported_at = now
+    def _is_replaying(self) -> bool:
+        """Returns whether much is left of the backlog that the consumers found when they began."""
+        delivered, _ = self._progress()
+        return (self._history_end - delivered) * self._rate.record_s > REPLAY_S
 
-    def _time_settlement(
-        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
-    ) -> None:
-        """Measures the waiting of a native consumer, whose credit is unusable until `outcomes`."""
-        window = consumer.window_share
-        if window > _WINDOW_RECORDS_MIN:
-            records = count_acknowledged(self._queue.leases, consumer.number, request.settled, {})
-            share = _SETTLING_WEIGHT * min(1, records / window)
-            outcomes.add_done_callback(partial(self._settled, consumer, share, self._now()))
-
-    def _settled(self, consumer: AttachedConsumer, share: float, since: float, _: object) -> None:
-        self._add_waiting(consumer, share * (self._now() - since), since)
-
-    def _add_waiting(self, consumer: AttachedConsumer, waited_s: float, since: float) -> None:
-        if consumer.selector:
-            return  # It may be waiting because nothing matches.
-        now = self._now()
-        pace = consumer.pace
-        before = max(pace.starved_until, since - _TOLERATED_S)
-        pace.starved_until = min(before + waited_s / _WAITING_SHARE, now + PAUSE_S_MAX)
-        self._starved_until = max(self._starved_until, pace.starved_until)
+    def _after_waiting(self, starved_until: float, waited_s: float, since: float) -> float:
+        before = max(starved_until, since - _TOLERATED_S)
+        return min(before + waited_s / _WAITING_SHARE, self._now() + PAUSE_S_MAX)
 
     def _charge(self, records: int) -> float:
         """Counts appended records, and returns for how many seconds the publishers pause."""
         now = self._now()
-        ready = self._scheduler.supply.records
-        self._rate.observe(now, self._consumers.selector.granted_records, ready)
-        if self._starved_until <= now or not self._consumers.presence.has_consumers:
+        delivered, ready = self._progress()
+        self._rate.observe(now, delivered, ready)
+        if self._starved_until <= now or not self._has_consumers():
             return 0.0
         record_s = self._rate.record_s
         paid_at = max(self._paused_until, now - _BURST_S) + records * record_s / _PUBLISHED_SHARE
         drained_at = now + ready * record_s - _BACKLOG_S
         self._paused_until = min(paid_at, drained_at, self._starved_until)
         return max(0.0, self._paused_until - now)
-
-    def _start(self, now: float) -> None:
-        self.is_active = True
-        self._active_since = now
-        self._lagging.setdefault(self._group_id, {})[self._queue.number] = self._charge
-        self._timer.start(PAUSE_S_MAX, self._review)
 
     def _review(self) -> None:
         if self._rate.backlog_at + PAUSE_S_MAX > self._now():
@@ -156,9 +137,111 @@ class QueueFlowControl(LeaderPart):
         self._timer.cancel()
         self._rate = _DeliveryRate()
         queues = self._lagging[self._group_id]
-        del queues[self._queue.number]
+        del queues[self._key]
         if not queues:
             del self._lagging[self._group_id]
+
+
+class QueueFlowControl(LeaderPart, FlowControl):
+    """Finds the starved ones among a queue's attached consumers, pulls and Redis consumers."""
+
+    def __init__(self, context: QueueContext, lagging: LaggingQueues, group_id: int) -> None:
+        LeaderPart.__init__(self, context)
+        FlowControl.__init__(self, lagging, group_id, context.queue.number)
+        self._read_records = 0  # by Redis consumers, which bypass the scheduler
+        self._callers: dict[str | bytes, float] = {}  # the `starved_until` of each one that pulls
+        self._pulls_starved_until = 0.0  # that of their average
+
+    def _progress(self) -> tuple[int, int]:
+        delivered = self._consumers.selector.granted_records + self._read_records
+        if self._consumers:
+            return delivered, self._scheduler.supply.records
+        # Without an attached consumer, the scheduler does not count new records.
+        new = self._queue.backlog_records(self._store.machine.stable_offset)
+        return delivered, new - self._queue.waiting.records + self._scheduler.backlog.ready.records
+
+    def _has_consumers(self) -> bool:
+        return self._consumers.presence.has_consumers or self._pulls_starved_until > self._now()
+
+    def stop(self) -> None:
+        super().stop()
+        self._callers.clear()
+
+    def group_read(self, consumer: bytes, records: int, since: float) -> None:
+        """Works like `pulled` for a read of a Redis consumer group."""
+        self._read_records += records
+        self.pulled(consumer, records, since)
+
+    def pulled(self, caller: str | bytes, records: int, since: float) -> None:
+        """Takes a pull that has waited for its records from the loop time `since` until now.
+
+        Both the caller and the average holder of records must be starved. The former alone would
+        mistake slow workers that share a name or a connection, and the latter those that
+        acknowledge before they work.
+        """
+        if records < BATCH_RECORDS_MIN or not (self.is_active or self._progress()[1]):
+            return
+        now = self._observe()
+        if self._is_replaying():
+            self._callers.clear()
+        if not self._callers:
+            self._pulls_starved_until = now
+        # Waiting is set against the work that came before it, which a first pull does not show.
+        is_counted = caller in self._callers and since >= self._active_since
+        waited_s = now - since if is_counted else 0.0
+        since -= PAUSE_S_MAX
+        own = self._after_waiting(self._callers.pop(caller, now), waited_s, since)
+        self._callers[caller] = own
+        if len(self._callers) > _CALLERS_MAX:
+            del self._callers[next(iter(self._callers))]
+        group = self._queue.group
+        held = max(records, self._queue.leased_records, 0 if group is None else group.pending.count)
+        average = self._after_waiting(self._pulls_starved_until, waited_s * records / held, since)
+        self._pulls_starved_until = average
+        self._starved_until = max(self._starved_until, min(own, average))
+
+    def acknowledged(
+        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
+    ) -> None:
+        """Takes an acknowledgement that has just arrived."""
+        if outcomes.done():
+            return  # The leader has ended.
+        now = self._observe()
+        if consumer.is_shared:
+            self._take_report(consumer, request.waited_us, now)
+        elif self._scheduler.supply.records:
+            self._time_settlement(consumer, request, outcomes)
+
+    def _take_report(self, consumer: AttachedConsumer, total_us: int, now: float) -> None:
+        pace = consumer.pace
+        waited_s = (total_us - pace.waited_us) / 1e6
+        if self._rate.empty_at > pace.reported_at:
+            # Waiting at an empty queue shows neither that a consumer is starved nor the opposite.
+            waited_s = min(waited_s, _WAITING_SHARE * (now - pace.reported_at))
+        if pace.reported_at >= self._active_since:
+            self._consumer_waited(consumer, waited_s, pace.reported_at)
+        pace.waited_us = total_us
+        pace.reported_at = now
+
+    def _time_settlement(
+        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
+    ) -> None:
+        """Measures the waiting of a native consumer, whose credit is unusable until `outcomes`."""
+        window = consumer.window_share
+        if window > _WINDOW_RECORDS_MIN:
+            records = count_acknowledged(self._queue.leases, consumer.number, request.settled, {})
+            share = _SETTLING_WEIGHT * min(1, records / window)
+            outcomes.add_done_callback(partial(self._settled, consumer, share, self._now()))
+
+    def _settled(self, consumer: AttachedConsumer, share: float, since: float, _: object) -> None:
+        self._consumer_waited(consumer, share * (self._now() - since), since)
+
+    def _consumer_waited(self, consumer: AttachedConsumer, waited_s: float, since: float) -> None:
+        if consumer.selector:
+            return  # It may be waiting because nothing matches.
+        pace = consumer.pace
+        pace.starved_until = self._after_waiting(pace.starved_until, waited_s, since)
+        self._starved_until = max(self._starved_until, pace.starved_until)
 
 
 class _DeliveryRate:

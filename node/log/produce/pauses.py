@@ -18,8 +18,8 @@ from node.store.metadata.topics.model import Topic
 
 T = TypeVar("T")
 
-# By group id and queue number: takes the number of appended records, and returns a pause.
-LaggingQueues = dict[int, dict[int, Callable[[int], float]]]
+# By group id, and queue number or reader: takes the number of appended records, returns a pause.
+LaggingQueues = dict[int, dict[int | str, Callable[[int], float]]]
 
 _SLOWED_S = 1.0  # A topic counts as slowed for this long after a pause, since more will follow.
 

@@ -93,6 +93,7 @@ class RedisStreamLeader:
     """The partition operations that RedisStreamService calls. Each is safe to repeat."""
 
     def __init__(self, node: SendContext, access: CatalogAccess) -> None:
+        self.pauses = node.pauses
         self._access = access
         self._node = node
         self._router = node.router
@@ -251,7 +252,10 @@ class RedisStreamLeader:
             raise LeaderNotReady("the length of the queue is not known yet")
         with _announcing(local, request.change.writer, append):
             reply = await _propose(local, append, store.leader_term)
-        return self._count(append, reply, begun_at)
+        result = self._count(append, reply, begun_at)
+        if local.group_id in self.pauses.lagging:
+            result.pause_ms = self.pauses.charge(local.group_id, append.record_count)
+        return result
 
     async def _ingest(self, local: LocalReplica, topic: Topic, batch: bytes) -> Append:
         """Validates a batch, unless the replica cannot take records now."""

@@ -110,6 +110,7 @@ class RedisStreamService:
         gate: Gate,
     ) -> None:
         self._gate = gate
+        self._pauses = leader.pauses
         self._router = router
         self._random = random
         expiry = StreamExpiry(cluster, router, access, leader.change, events, tasks)
@@ -262,14 +263,23 @@ class RedisStreamService:
         except Exception as error:  # It becomes the answer, and `refused_of` logs any bug.
             self._finish(waiting, refused_of(error))
         else:
-            self._finish(waiting, added_of(result))
+            self._finish(waiting, added_of(result), result.pause_ms)
 
     def _abandon(self, waiting: _WaitingBatch) -> None:
         self._finish(waiting, draining())
 
     def _finish(
-        self, waiting: _WaitingBatch, outcomes: Sequence[IdOrFailure] | RequestRefused
+        self,
+        waiting: _WaitingBatch,
+        outcomes: Sequence[IdOrFailure] | RequestRefused,
+        pause_ms: int = 0,
     ) -> None:
         count = len(waiting.batch)
         self._budget.give(waiting.batch.size + count * _ENTRY_BYTES)
-        waiting.answer([outcomes] * count if isinstance(outcomes, RequestRefused) else outcomes)
+        if isinstance(outcomes, RequestRefused):
+            waiting.answer([outcomes] * count)
+        elif pause_ms and (topic := self._router.catalog.topic_by_name(waiting.batch.topic)):
+            self._pauses.begin(topic.number, pause_ms)
+            self._pauses.delay([topic], waiting.deadline.at, waiting.answer, outcomes)
+        else:
+            waiting.answer(outcomes)

@@ -90,7 +90,9 @@ class PersistentSessions:
         self._declarations = declarations
         self._delete_unbound = delete_unbound
         self._events = events
-        self._leader = SessionLeader(cluster, router, self._delete_ended, tasks)
+        self._leader = SessionLeader(
+            cluster, router, self._delete_ended, tasks, publisher.pauses.lagging
+        )
         self._calls = SessionCalls(router, self._leader)
         self._context = SessionContext(
             router, self._calls, publisher, tasks, cluster.time.now_ms, read_ahead
