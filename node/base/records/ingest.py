@@ -183,6 +183,8 @@ def ingest_lone(batch: bytes | memoryview, limits: BatchLimits) -> Ingested | No
     if parsed.SerializeToString() != checked or len(parsed.ListFields()) != 2 or len(records) != 1:
         return None
     record = records[0]
+    if size > _LONE_BYTES_MAX and record.HasField("value"):  # It has a second one.
+        return None
     features = _ordinary_features(record, limits)
     if features is None or GROUP_HEADER_BYTES in checked:
         return None

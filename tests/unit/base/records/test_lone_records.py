@@ -64,6 +64,12 @@ def test_no_damage_around_a_large_value_escapes_the_direct_check(key):
     assert accepted > 256
 
 
+def test_a_second_value_after_a_large_one_is_left_to_the_full_check():
+    batch = batch_with({"value": bytes(50_000), "timestamp_ms": 1})
+    empty_value = b"\x12\x00"
+    assert ingest_lone(batch[:-2] + empty_value, BatchLimits()) is None
+
+
 @pytest.mark.longer
 def test_what_is_accepted_directly_gets_the_same_command_from_the_full_check():
     random = Random(1)
