@@ -20,7 +20,7 @@ from node.log.produce.pauses import LaggingQueues
 from node.v1 import consume_pb2 as pb
 
 PAUSE_S_MAX = 2.0
-REPLAY_S = 5.0  # A consumer that needs longer for an old backlog is replaying history.
+_REPLAY_S = 5.0  # A consumer that needs longer for an old backlog is replaying history.
 # A consumer is starved if it waits for the broker for more than this share of its time. It is low
 # because the time for which deliveries and acknowledgements sit in a busy node's sockets is missed.
 _WAITING_SHARE = 0.2
@@ -105,7 +105,7 @@ class FlowControl(ABC):
     def _is_replaying(self) -> bool:
         """Returns whether much is left of the backlog that the consumers found when they began."""
         delivered, _ = self._progress()
-        return (self._history_end - delivered) * self._rate.record_s > REPLAY_S
+        return (self._history_end - delivered) * self._rate.record_s > _REPLAY_S
 
     def _after_waiting(self, starved_until: float, waited_s: float, since: float) -> float:
         before = max(starved_until, since - _TOLERATED_S)

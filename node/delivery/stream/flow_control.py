@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.delivery.queue.flow_control import REPLAY_S, FlowControl
+from node.delivery.queue.flow_control import FlowControl
 from node.log.produce.pauses import LaggingQueues
 from node.store.replica.local import LocalReplica
 
@@ -33,7 +33,9 @@ class ReaderFlowControl(FlowControl):
             self._delivered += offset - self._offset
         self._offset = offset
         now = self._observe()
-        if is_continued and not self._is_replaying():
+        if not is_continued:  # A seek can begin a replay at any time.
+            self._history_end = sum(self._progress())
+        elif not self._is_replaying():
             self._starved_until = self._after_waiting(
                 self._starved_until, _FETCHING_WEIGHT * waited_s, self._fetched_at
             )
@@ -42,10 +44,6 @@ class ReaderFlowControl(FlowControl):
     def stop(self) -> None:
         super().stop()
         del self._readers[self._place]
-
-    def _is_replaying(self) -> bool:
-        _, ready = self._progress()  # A seek can begin a replay at any time.
-        return ready * self._rate.record_s > REPLAY_S or super()._is_replaying()
 
     def _progress(self) -> tuple[int, int]:
         return self._delivered, max(0, self._store.machine.stable_offset - self._offset)

@@ -68,6 +68,8 @@ class KafkaConnection(PipelinedConnection):
         self._counted = server.counted
         self._work = server.node.api.work
         self._sasl = SaslRequests(self.login)
+        # Delayed responses hardly slow a long pipeline, so its requests then run one at a time.
+        self._is_slowed = False
         self.expect_login(LOGIN_S_MAX)
 
     def start_requests(self) -> bool:
@@ -131,7 +133,7 @@ class KafkaConnection(PipelinedConnection):
                 route = request.route
                 elements = elements + request.elements
                 # Later requests would overtake one that is still being decoded.
-                overlaps = route.overlaps and not request.is_long
+                overlaps = route.overlaps and not request.is_long and not self._is_slowed
                 exchange = Exchange(size, traffic, overlaps, route.cancels_on_close)
                 self.run(exchange, self._serve, request)
         return False
@@ -164,6 +166,7 @@ class KafkaConnection(PipelinedConnection):
         try:
             body = await self._work.run(long_body(request)) if request.is_long else request.body
             response = await self._handler(route)(call, body)
+            self._is_slowed = call.is_slowed
             if route.request in MEMBER_REQUESTS:
                 note_membership(self.activity, body, response)
             elif route.request is ApiVersionsRequest:

@@ -229,6 +229,7 @@ class KafkaProduce(KafkaModule):
             raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
         name, partition = pending.key
         pending.target = target = await self._log.target(topic_name(name), partition, call.context)
+        call.is_slowed |= target.is_slowed
         if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and call.version < _FIRST_ZSTD_VERSION:
             text = f"zstd needs version {_FIRST_ZSTD_VERSION} of Produce"
             raise KafkaRefused(KafkaCode.UNSUPPORTED_COMPRESSION_TYPE, text)

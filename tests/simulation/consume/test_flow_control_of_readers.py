@@ -40,7 +40,8 @@ class Load:
 
     async def publish(self):
         while True:
-            self.published += await self.send()
+            sent = await self.send()
+            self.published += sent
 
     async def work(self, messages, acknowledge):
         self.consumed += len(messages)
@@ -125,6 +126,11 @@ class Kafka(Load):
             await asyncio.sleep(self.job_s)
 
 
+class PipelinedKafka(Kafka):
+    async def publish(self):
+        await asyncio.gather(*(Kafka.publish(self) for _ in range(16)))
+
+
 @pytest.fixture(autouse=True)
 def slow_reading(monkeypatch):
     """Gives a Kafka fetch a duration, which virtual time does not, and shortens MQTT's fetches."""
@@ -139,7 +145,7 @@ def slow_reading(monkeypatch):
     monkeypatch.setattr(EncodedBatches, "of", slowly)
 
 
-@pytest.mark.parametrize("protocol", [Redis, SqsBatches, Mqtt, Kafka])
+@pytest.mark.parametrize("protocol", [Redis, SqsBatches, Mqtt, Kafka, PipelinedKafka])
 @with_slow_network
 async def test_ready_consumers_get_what_is_published(cluster, *, protocol):
     load = protocol(cluster)
