@@ -25,8 +25,8 @@ _DELETED_COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
 _FILLING_MS_MAX = 6 * 3_600_000
 _LARGEST_TOPICS = 3
 _SPACE_ADVICE = (
-    "to free disk space, consume a backlog, run `quorumq queue purge NAME` or lower a retention;"
-    " see docs/operate/operations.md#a-full-disk"
+    "to free disk space, consume a backlog, run `quorumq queue purge NAME --namespace NAMESPACE`"
+    " or lower a retention; see docs/operate/operations.md#a-full-disk"
 )
 
 

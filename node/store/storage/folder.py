@@ -393,7 +393,7 @@ class DataFolder:
             if free < least:
                 raise NoDiskRoom(
                     f"{self.path} has {free} bytes of disk room, and a new node needs"
-                    f" disk_free_bytes_min = {least}"
+                    f" disk_free_bytes_min = {least}: enlarge the disk or lower that setting"
                 )
             return
         if free < least:
