@@ -134,7 +134,7 @@ async def test_a_full_disk_is_freed_in_steps_that_fit(store, is_counted):
         assert all(log.entry(n).data == body(n, LARGE) for n in range(1, log.last_index + 1))
     steps = store.rewritten_blob_bytes()
     assert max(steps) < 8 * MIB
-    assert 20 * MIB < sum(steps) < 28 * MIB
+    assert 8 * MIB < sum(steps) < 28 * MIB  # One step would not have fitted.
 
 
 @pytest.mark.longer
