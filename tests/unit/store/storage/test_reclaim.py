@@ -60,9 +60,13 @@ class Store:
             for log in self.logs:
                 log.append(batch, [entry])
             self.engine.write(batch)
+            await self.until_idle()  # A late flush would merge memtables into a larger file.
         self.engine.release_memory()
-        await poll_until(lambda: not any(map(self.engine.figure, BUSY.split())), 0.01)
+        await self.until_idle()
         await self.reclaim()
+
+    async def until_idle(self):
+        await poll_until(lambda: not any(map(self.engine.figure, BUSY.split())), 0.002)
 
     def trim(self, log, share):
         batch = self.engine.new_batch()
@@ -117,8 +121,7 @@ async def test_the_consumed_head_of_a_backlog_goes_without_rewriting_blobs(store
         store.trim(log, 1 / 3)
     await store.reclaim()
     assert store.used_bytes() < 19.5 * MIB
-    # Only the file at the boundary is rewritten. Its size depends on the timing of the flushes.
-    assert sum(store.rewritten_blob_bytes()) <= 4 * MIB
+    assert sum(store.rewritten_blob_bytes()) <= MIB
 
 
 @pytest.mark.parametrize("is_counted", [True, pytest.param(False, marks=pytest.mark.longer)])
@@ -134,7 +137,7 @@ async def test_a_full_disk_is_freed_in_steps_that_fit(store, is_counted):
         assert all(log.entry(n).data == body(n, LARGE) for n in range(1, log.last_index + 1))
     steps = store.rewritten_blob_bytes()
     assert max(steps) < 8 * MIB
-    assert 8 * MIB < sum(steps) < 28 * MIB  # One step would not have fitted.
+    assert 20 * MIB < sum(steps) < 28 * MIB
 
 
 @pytest.mark.longer
