@@ -167,5 +167,5 @@ class GroupClocks:
         left = [v for v in group.configuration.voters if v != group.core.leader_id]
         if group.replica_id not in left:
             return len(left)
-        turn = (left.index(group.replica_id) + group.group_id) % len(left)
-        return turn + len(left) if group.core.avoids_leadership else turn
+        rank = (left.index(group.replica_id) + group.group_id) % len(left)
+        return rank + len(left) if group.core.avoids_leadership else rank

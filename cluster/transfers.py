@@ -155,7 +155,7 @@ class Transfers:
         self.copied_bytes = dict.fromkeys(TransferKind, 0)  # since the node started
         self._runs = {kind: _Run() for kind in TransferKind}
         self._bucket: TokenBucket | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     @property
     def limit_bytes_per_s(self) -> int:
@@ -180,7 +180,7 @@ class Transfers:
     async def pace(self, size: int, *, unless: Callable[[], bool] = lambda: False) -> None:
         """Waits until the limit allows `size` more bytes, or until `unless` returns True."""
         while size > 0 and self._bucket is not None and not unless():
-            async with self._turn:
+            async with self._lock:
                 if (bucket := self._bucket) is not None:
                     part = min(size, self.slice_bytes)
                     size -= part

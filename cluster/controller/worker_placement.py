@@ -35,17 +35,17 @@ def assign_workers(sets: Sequence[Sequence[int]], workers: Workers) -> list[list
     dealt first, so that they are spread evenly too.
     """
     leading = {machine_ids[0] for machine_ids in sets}
-    turns = {}
+    by_load = {}
     for machine_id, loads in workers.items():
         # A machine that only follows keeps its workers with few leaderships free for later topics.
         sign = 1 if machine_id in leading else -1
-        turns[machine_id] = sorted((w.replicas, sign * w.leaders, w.node_id) for w in loads)
+        by_load[machine_id] = sorted((w.replicas, sign * w.leaders, w.node_id) for w in loads)
     dealt = Counter[int]()
 
     def deal(machine_id: int) -> int:
-        turn = dealt[machine_id] % len(turns[machine_id])
+        rank = dealt[machine_id] % len(by_load[machine_id])
         dealt[machine_id] += 1
-        return turns[machine_id][turn][-1]
+        return by_load[machine_id][rank][-1]
 
     leaders = [deal(machine_ids[0]) for machine_ids in sets]
     return [[first, *map(deal, rest)] for first, (_, *rest) in zip(leaders, sets, strict=True)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from jepsen.variants import Change, Variant
 
 _OFTEN = "--set=checkpoint_entries_max=200"  # a run is short
-_TURNS, _QUEUES = "node/partition/queues/turn_applier.py", "node/partition/queues/registry.py"
+_UPDATES, _QUEUES = "node/partition/queues/update_applier.py", "node/partition/queues/registry.py"
 
 DELIVERY = (
     Variant(
@@ -50,7 +50,7 @@ DELIVERY = (
         ("--workload=queue", "--nemesis=kill:leaders"),
         (
             Change(
-                _TURNS,
+                _UPDATES,
                 "        queue.waiting.remove(source, row, bits)\n        queue.bypass_group",
                 "        queue.bypass_group",
             ),

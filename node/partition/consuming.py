@@ -15,8 +15,8 @@ from node.partition.accounts.account import Cause
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.offset_bits import offsets_of, ranges_of
 from node.partition.partition import Partition
-from node.partition.queues.turn import SettlementOutcome
-from node.partition.queues.turn_applier import TurnApplier
+from node.partition.queues.update import SettlementOutcome
+from node.partition.queues.update_applier import UpdateApplier
 
 _UNKNOWN_QUEUE = c.CommandRefused(
     c.Reason.BAD_REQUEST, "the partition does not know the subscription"
@@ -25,16 +25,16 @@ _UNKNOWN_QUEUE = c.CommandRefused(
 
 def deliver(machine: Partition, command: c.Deliver) -> c.Reply:
     """Applies the leader's changes to each queue. A deleted queue gets empty outcomes."""
-    outcomes_by_turn = []
-    for turn in command.turns:
-        if (queue := machine.queues.numbered(turn.queue)) is None:
-            outcomes_by_turn.append(b"")
+    outcomes_by_update = []
+    for update in command.updates:
+        if (queue := machine.queues.numbered(update.queue)) is None:
+            outcomes_by_update.append(b"")
         else:
-            applier = TurnApplier(queue, turn, machine.log_time_ms, machine.wall_time_ms)
-            outcomes_by_turn.append(applier.apply(machine.stable_offset))
+            applier = UpdateApplier(queue, update, machine.log_time_ms, machine.wall_time_ms)
+            outcomes_by_update.append(applier.apply(machine.stable_offset))
             if applier.evicted_records:
                 machine.mqtt.count_dropped(queue.subscription_id, applier.evicted_records)
-    return c.Delivered(tuple(outcomes_by_turn))
+    return c.Delivered(tuple(outcomes_by_update))
 
 
 def open_queue(machine: Partition, index: int, command: c.OpenQueue) -> c.Reply:

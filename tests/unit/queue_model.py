@@ -10,9 +10,9 @@ from node.partition.cleanup.holes import Hole, Holes
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DroppedRecords, History
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     EXPIRE_NOW,
-    QueueTurn,
+    QueueUpdate,
     RecordGroup,
     SettlementOutcome,
     Sorting,
@@ -55,7 +55,7 @@ class QueueModel:
         self.records = [SETTLED if n < position else ModelRecord() for n in range(record_count)]
         self.sessions: dict[int, str] = {}
         self.is_version_5 = self.is_version_7 = False
-        self.counts_all = False  # in the turn under way
+        self.counts_all = False  # in the update under way
         self.wall_time_ms = 0
         self.dropped = DroppedRecords()
         self.expired: set[tuple[int, int]] = set()  # lease and offset
@@ -93,43 +93,43 @@ class QueueModel:
                 self.next_id += 1
 
     def apply(
-        self, turn: QueueTurn, *, log_time_ms: int, wall_time_ms: int
+        self, update: QueueUpdate, *, log_time_ms: int, wall_time_ms: int
     ) -> list[SettlementOutcome]:
         outcomes = []
-        for opening in turn.opened:
+        for opening in update.opened:
             if opening.session_id not in self.sessions.values():
                 self.sessions[self.next_session] = opening.session_id
                 self.next_session += 1
-        self.counts_all = self.is_version_7 and turn.counts_every_delivery
+        self.counts_all = self.is_version_7 and update.counts_every_delivery
         self.wall_time_ms = wall_time_ms
-        outcomes += self._settle(turn)
-        outcomes += self._return(turn)
-        for give_up in turn.given_up:
+        outcomes += self._settle(update)
+        outcomes += self._return(update)
+        for give_up in update.given_up:
             outcome, taken = self._taken(give_up.lease_id, give_up.first, give_up.count)
             self._give_up(taken)
             outcomes.append(outcome)
-        outcomes += self._extend(turn, log_time_ms)
-        self._end_leases(turn, log_time_ms)
-        for row in turn.dropped:
+        outcomes += self._extend(update, log_time_ms)
+        self._end_leases(update, log_time_ms)
+        for row in update.dropped:
             waiting = [n for n in self.of_row(row) if self.records[n].state == "waiting"]
             expired = [n for n in waiting if 0 < self.records[n].expires_at_ms <= wall_time_ms]
             self.dropped.ttl += len(expired) * self.is_version_5
-            if turn.dropped_reason:
+            if update.dropped_reason:
                 self._give_up(expired, has_failed=False)
             else:
                 self.records = [
                     SETTLED if n in expired else record for n, record in enumerate(self.records)
                 ]
-        for sorting in turn.sorted:
+        for sorting in update.sorted:
             self._sort(sorting)
         for n, record in enumerate(self.records):
-            if record.state == "dead" and record.detail[0] < turn.dead_lettered_below:
+            if record.state == "dead" and record.detail[0] < update.dead_lettered_below:
                 self.records[n] = SETTLED
-        self._lease(turn, log_time_ms)
+        self._lease(update, log_time_ms)
         return outcomes
 
-    def _settle(self, turn: QueueTurn) -> Iterator[SettlementOutcome]:
-        for lease, first, count in batched(turn.settled, 3):
+    def _settle(self, update: QueueUpdate) -> Iterator[SettlementOutcome]:
+        for lease, first, count in batched(update.settled, 3):
             outcome, taken = self._taken(lease, first, count)
             late = [
                 n
@@ -138,17 +138,17 @@ class QueueModel:
                 and self.records[n].state == "waiting"
                 and self.records[n].deliveries
             ]
-            is_late = self.is_version_7 and turn.settles_waiting and len(late) == count > 0
+            is_late = self.is_version_7 and update.settles_waiting and len(late) == count > 0
             for n in late if is_late else taken:
                 self.records[n] = SETTLED
             if taken and not self.of_row(lease):
                 self.whole_leases_settled.add(lease)
             yield _O.SETTLED if is_late else outcome
 
-    def _return(self, turn: QueueTurn) -> Iterator[SettlementOutcome]:
-        for entry, (lease, first, count, failed, due) in enumerate(batched(turn.returned, 5)):
+    def _return(self, update: QueueUpdate) -> Iterator[SettlementOutcome]:
+        for entry, (lease, first, count, failed, due) in enumerate(batched(update.returned, 5)):
             outcome, taken = self._taken(lease, first, count)
-            is_undelivered = self.is_version_7 and entry in turn.undelivered
+            is_undelivered = self.is_version_7 and entry in update.undelivered
             has_failed = bool(failed or self.counts_all) and not is_undelivered
             for n in taken:
                 record = self.records[n]
@@ -160,22 +160,22 @@ class QueueModel:
                     record = replace(record, first_delivered_at_ms=0, delivered_at_ms=0)
                 self.records[n] = record
             due_at_ms = 0 if is_undelivered else due
-            self._give_back(taken, has_failed, due_at_ms, turn.failed_attempts_max)
+            self._give_back(taken, has_failed, due_at_ms, update.failed_attempts_max)
             yield outcome
 
-    def _extend(self, turn: QueueTurn, log_time_ms: int) -> Iterator[SettlementOutcome]:
-        ranges = list(batched(turn.extended_ranges, 3)) if self.is_version_5 else []
-        for entry, (lease, lease_ms) in enumerate(batched(turn.extended, 2)):
+    def _extend(self, update: QueueUpdate, log_time_ms: int) -> Iterator[SettlementOutcome]:
+        ranges = list(batched(update.extended_ranges, 3)) if self.is_version_5 else []
+        for entry, (lease, lease_ms) in enumerate(batched(update.extended, 2)):
             wanted = [first + n for at, first, count in ranges if at == entry for n in range(count)]
             held = [n for n in self._held(lease) if n in wanted or not wanted]
             if held and self.is_version_7:
                 since_ms = self.records[held[0]].delivered_at_ms or self.wall_time_ms
                 if lease_ms == EXPIRE_NOW:
                     self.expired.update((lease, n) for n in held)
-                    self._give_back(held, True, 0, turn.failed_attempts_max)
+                    self._give_back(held, True, 0, update.failed_attempts_max)
                     yield _O.SETTLED
                     continue
-                if 0 < turn.lease_total_ms_max < self.wall_time_ms + lease_ms - since_ms:
+                if 0 < update.lease_total_ms_max < self.wall_time_ms + lease_ms - since_ms:
                     yield _O.LEASE_TOO_LONG
                     continue
             for n in held:
@@ -189,19 +189,19 @@ class QueueModel:
             else:
                 yield self._missing(lease, wanted)
 
-    def _end_leases(self, turn: QueueTurn, log_time_ms: int) -> None:
-        limit = turn.failed_attempts_max
-        for session, is_lost in batched(turn.closed, 2):
+    def _end_leases(self, update: QueueUpdate, log_time_ms: int) -> None:
+        limit = update.failed_attempts_max
+        for session, is_lost in batched(update.closed, 2):
             if self.sessions.pop(session, None) is not None:
                 held = list(self._leased_by(session))
-                is_alone = turn.is_only_partition and [r.detail[1] for r in held] == [0]
+                is_alone = update.is_only_partition and [r.detail[1] for r in held] == [0]
                 for taken in map(self.of_row, sorted({r.row for r in held})):
                     has_failed = bool(is_lost) and self._suspect(taken, limit, is_alone)
                     self._give_back(taken, has_failed or self.counts_all, 0, limit)
-        for lease in turn.expired:
+        for lease in update.expired:
             taken = [n for n in self._held(lease) if 0 < self.records[n].detail[1] <= log_time_ms]
             self.expired.update((lease, n) for n in taken)
-            is_gone = taken and self.records[taken[0]].detail[0] in turn.disconnected
+            is_gone = taken and self.records[taken[0]].detail[0] in update.disconnected
             self._give_back(taken, not is_gone or self._suspect(taken, limit, False), 0, limit)
 
     def _suspect(self, taken: list[int], limit: int, is_alone: bool) -> bool:
@@ -214,11 +214,11 @@ class QueueModel:
             self.records[n] = replace(self.records[n], was_lost=True, is_suspect=is_suspect)
         return before.is_suspect or is_alone or not limit
 
-    def _lease(self, turn: QueueTurn, log_time_ms: int) -> None:
-        for session, lease_ms, source, first, count in batched(turn.granted, 5):
+    def _lease(self, update: QueueUpdate, log_time_ms: int) -> None:
+        for session, lease_ms, source, first, count in batched(update.granted, 5):
             until = log_time_ms + lease_ms if lease_ms else 0
             self._grant(session, until, source, range(first, first + count))
-        for chosen in turn.selected:
+        for chosen in update.selected:
             until = log_time_ms + chosen.lease_ms if chosen.lease_ms else 0
             base = self.bases.get(chosen.source, 0)
             places = range(chosen.bits.bit_length())

@@ -40,7 +40,7 @@ from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.streams.options import FROM_NEXT, StreamOptions
 from node.messaging.queues.streams.queue import StreamQueue
-from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, DISCARDED_EXPIRED
+from node.partition.queues.update import DEFAULT_TARGET_PREFIX, DISCARDED_EXPIRED
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Latest, StartPosition

@@ -41,7 +41,7 @@ from node.base.records.deaths import deaths_of
 from node.base.records.groups import GROUP_HEADER, group_of
 from node.base.records.groups import JMS_PROTOCOL as JMS_PROTOCOL
 from node.base.records.wire_fields import fields_of
-from node.partition.queues.turn import CLIENT_EXPIRED
+from node.partition.queues.update import CLIENT_EXPIRED
 from node.v1.jms_record_pb2 import JmsRecordDetails
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathHistory

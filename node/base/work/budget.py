@@ -1,7 +1,6 @@
 """Bounds the scheduling work of a node per iteration of its event loop.
 
 Work is counted in estimated microseconds and never read from a clock, so simulations repeat.
-A *turn* is one round in which a queue's dispatcher applies settlements and leases records.
 """
 
 from __future__ import annotations
@@ -13,8 +12,8 @@ from collections.abc import Callable
 ITERATION_US = 10_000
 SLICE_US = 5_000
 
-# Estimated costs. A turn and a lease include applying the command and sending the records.
-TURN_US = 100
+# Estimated costs. A queue update and a lease include applying the command and sending the records.
+QUEUE_UPDATE_US = 100
 LEASE_US = 60
 BATCH_US = 15
 STORED_BATCH_US = 60  # to read an index row and its log entry
@@ -27,9 +26,9 @@ LARGE_BYTES = SLICE_US * BYTES_PER_US  # Even copying such a value takes a time 
 class WorkBudget:
     """Shares the event loop among all queues that a node leads, and its routing of messages.
 
-    A queue may begin a turn unless the budget `is_exhausted`; otherwise its dispatcher calls
-    `defer`. Each stage of a turn that has begun gets a `time_slice`, so that no stage starves the
-    next. An iteration therefore exceeds ITERATION_US by at most one turn of one queue.
+    A queue may begin an update unless the budget `is_exhausted`; otherwise its dispatcher calls
+    `defer`. Each stage of an update that has begun gets a `time_slice`, so that no stage starves
+    the next. An iteration therefore exceeds ITERATION_US by at most one update of one queue.
     """
 
     def __init__(self) -> None:
@@ -59,7 +58,7 @@ class WorkBudget:
 
     async def reserve(self, cost_us: int) -> None:
         """Waits for a turn, and spends the cost. Only one caller at a time is deferred, so that a
-        crowd of them does not delay the turns of queues."""
+        crowd of them does not delay the updates of queues."""
         async with self._reserving:
             if self.is_exhausted:
                 turn = asyncio.Event()

@@ -28,8 +28,8 @@ from node.delivery.dead_letters.reading import GivenUp
 from node.delivery.dead_letters.routes import RoutedLetter
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
 from node.partition.queues.rows import DeadLetters, FailedAttempt, History
-from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
-from node.partition.queues.turn_applier import RELEASED
+from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update_applier import RELEASED
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason

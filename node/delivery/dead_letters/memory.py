@@ -29,7 +29,7 @@ from node.log.events.drops import unsent_letters
 from node.log.produce.overflow import records_in
 from node.partition.commands import Append, DeadLetterOrigin
 from node.partition.offset_bits import offsets_of
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.update import LetterRoute
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies

@@ -44,7 +44,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import first_bit, run_bits
 from node.partition.queues.rows import DeadLetters
-from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
 from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.group_records import stored_group
@@ -205,7 +205,7 @@ class _QueueMover:
         is_useful = version >= features.DEAD_LETTER_OUTCOMES
         if is_useful and leader.queue.context.machine_version < version:
             await self._node.router.ensure_machine_version(leader.local, version)
-            leader.wake()  # Its next turn records the route.
+            leader.wake()  # Its next update records the route.
 
     def _end_pass(self, reason: str, error: Exception) -> None:
         self._pass.has_ended = True

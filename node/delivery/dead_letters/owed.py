@@ -20,7 +20,7 @@ from node.delivery.dead_letters.targets import subscription_id_of
 from node.delivery.dead_letters.transit import DestinationKey, Transit
 from node.partition.offset_bits import first_bit
 from node.partition.queues.tables import DeadLetterTable
-from node.partition.queues.turn import LetterCopies
+from node.partition.queues.update import LetterCopies
 
 _SEARCH_US = 20
 _STORED = ""  # in place of the path of a queue that has its copy

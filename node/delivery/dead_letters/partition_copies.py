@@ -69,12 +69,12 @@ class PartitionCopies:
     window: FanOutWindow
 
     def __post_init__(self) -> None:
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def spend(self, cost_us: int) -> None:
         """Waits until the node's work budget allows this much."""
         # Concurrent senders take turns, or they would all resume in the same iteration.
-        async with self._turn:
+        async with self._lock:
             await self.work().run(cost for cost in (cost_us,))  # a job of a single step
 
     async def store_all(

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from node.base.rpc.errors import RequestRefused
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.update import LetterRoute
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name

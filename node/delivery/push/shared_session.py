@@ -32,7 +32,7 @@ from node.delivery.queue.flow_control import WaitMeter
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.settlement_plan import SettlementPlan
-from node.partition.queues.turn import SettlementOutcome
+from node.partition.queues.update import SettlementOutcome
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
 from node.v1 import wire_pb2 as wire
 

@@ -9,7 +9,6 @@ These terms are used throughout:
   acknowledges, returns or gives up each.
 - *Credit* is the number of records that a leader may lease to a consumer without asking. *Supply*
   is the number of records that wait only for credit.
-- A *turn* is the part of a Deliver command that belongs to one queue.
 - The queue's *cursor* is the first offset that it has not examined. Each unsettled record below it
   is in a *row*, such as a lease or a *waiting row*, whose records share their priority, due time
   and expiry. Bit n of a row's `bits` stands for the record at `base_offset + n`.

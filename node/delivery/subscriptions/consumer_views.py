@@ -23,7 +23,7 @@ from node.delivery.redis_groups.service import Group, RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
 from node.partition.offset_bits import runs
 from node.partition.queues.queue import Queue
-from node.partition.queues.turn import SettlementOutcome
+from node.partition.queues.update import SettlementOutcome
 from node.partition.redis_groups.consumers import Consumer
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import read_only_refusal, require_writable

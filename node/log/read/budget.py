@@ -7,7 +7,7 @@ While others wait, a reader whose client has received nothing for STALLED_S is t
 Each reader has a `BudgetShare`. It calls `request_room` before it reads, `hold` for what it has
 read, and `release` when the client has received that. A share that is refused goes through:
 
-    waiting ──there is room: `wake`──► admitted (its *turn*) ──`hold` or `leave`──► idle
+    waiting ──there is room: `wake`──► admitted for its turn ──`hold` or `leave`──► idle
 
 The readers of a restricted user must first pass a smaller budget of that user, with the same rules.
 """

@@ -61,7 +61,7 @@ class MqttRouter:
         self.live = live
         self.tasks = tasks
         self.matcher = SubscriptionMatcher(routing.catalog)
-        self.broadcast_turns = asyncio.Semaphore(_BROADCAST_PARTS_MAX)
+        self.broadcast_slots = asyncio.Semaphore(_BROADCAST_PARTS_MAX)
 
 
 class _Publication(NamedTuple):
@@ -290,7 +290,7 @@ class MqttPublisher(OrderedPublisher):
         count = 0
         failure = None
         async for copies in parts:
-            async with self._router.broadcast_turns:
+            async with self._router.broadcast_slots:
                 stored: asyncio.Future[int] = self._loop.create_future()
                 self._send(copies, stored)
                 try:

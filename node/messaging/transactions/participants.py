@@ -18,7 +18,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.partition import commands as c
 from node.partition.coordinator.rows import is_session
-from node.partition.queues.turn import QueueAcks
+from node.partition.queues.update import QueueAcks
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica

@@ -17,7 +17,7 @@ from node.base.rpc.call import Deadline
 from node.base.work.steps import completed, in_turns
 from node.messaging.routing.copies import RoutedMessage
 from node.partition.commands import PositionCommit, TransactionRef
-from node.partition.queues.turn import QueueAcks
+from node.partition.queues.update import QueueAcks
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 

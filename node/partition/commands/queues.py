@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from cluster import features
 from node.partition.commands.base import Command, Reply
-from node.partition.queues.turn import QueueTurn, SessionOpening
+from node.partition.queues.update import QueueUpdate, SessionOpening
 
 
 @dataclass(slots=True)
@@ -41,14 +41,14 @@ class QueueOpened(Reply):
 
 @dataclass(slots=True)
 class Deliver(Command):
-    """Carries the settlements and new leases of one turn of the partition's leader."""
+    """Carries the settlements and new leases of a partition's queues, one update for each."""
 
-    turns: tuple[QueueTurn, ...]
+    updates: tuple[QueueUpdate, ...]
 
 
 @dataclass(slots=True)
 class Delivered(Reply):
-    """Has, for each turn, a SettlementOutcome byte for each entry of `settled`, `returned`,
+    """Has, for each update, a SettlementOutcome byte for each entry of `settled`, `returned`,
     `given_up` and `extended`, in that order. New leases are found in the queue by their ids."""
 
     outcomes: tuple[bytes, ...]

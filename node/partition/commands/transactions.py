@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from node.partition.commands.base import Command, Reply
 from node.partition.commands.positions import PositionCommit
-from node.partition.queues.turn import QueueAcks
+from node.partition.queues.update import QueueAcks
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
-"""Applies the steps of a turn that concern the deadlines of leases: extensions and expiries.
+"""Applies the steps of a QueueUpdate that concern the deadlines of leases: extensions and expiries.
 
-A *turn* is a batch of changes to one queue (turn.py). `bits` selects records of a lease: bit i
-stands for its base offset + i. The outcome SETTLED means here that an extension has succeeded.
+`bits` selects records of a lease: bit i stands for its base offset + i. The outcome SETTLED means
+here that an extension has succeeded.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from node.partition.queues.lease_outcomes import (
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import History, Lease, within
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     EXPIRE_NOW,
     LEASE_EXPIRED,
-    QueueTurn,
+    QueueUpdate,
     SessionOpening,
     SettlementOutcome,
     backoff_ms,
@@ -33,23 +33,23 @@ from node.partition.queues.turn import (
 
 @dataclass(slots=True)
 class DeadlineApplier:
-    """Serves one turn. Deadlines are in log time, and the due times of retries in wall time."""
+    """Serves one update. Deadlines are in log time, and the due times of retries in wall time."""
 
     _queue: Queue
-    _turn: QueueTurn
+    _update: QueueUpdate
     _requeuer: Requeuer
     _log_time_ms: int
     _wall_time_ms: int
 
     def extend_all(self) -> bytearray:
         """Returns an outcome for each entry of the column `extended`."""
-        turn = self._turn
+        update = self._update
         ranges: dict[int, list[tuple[int, int]]] = {}
-        for entry, first, count in entries_of(turn.extended_ranges, width=3):
+        for entry, first, count in entries_of(update.extended_ranges, width=3):
             ranges.setdefault(entry, []).append((first, count))
-        reclaimed_rows = dict(zip(turn.reclaimed[::2], turn.reclaimed[1::2], strict=True))
+        reclaimed_rows = dict(zip(update.reclaimed[::2], update.reclaimed[1::2], strict=True))
         outcomes = bytearray()
-        for entry, (lease_id, lease_ms) in enumerate(entries_of(turn.extended, width=2)):
+        for entry, (lease_id, lease_ms) in enumerate(entries_of(update.extended, width=2)):
             if entry in reclaimed_rows:
                 offset, _ = ranges[entry][0]
                 outcomes.append(self._reclaim(lease_id, lease_ms, reclaimed_rows[entry], offset))
@@ -107,13 +107,13 @@ class DeadlineApplier:
 
     def _is_too_long(self, history: History, lease_ms: int) -> bool:
         held_ms = self._wall_time_ms - (history.delivered_at_ms or self._wall_time_ms)
-        return 0 < self._turn.lease_total_ms_max < held_ms + lease_ms
+        return 0 < self._update.lease_total_ms_max < held_ms + lease_ms
 
     def expire_all(self) -> None:
         """Takes back the records that were not settled or extended since the leader checked."""
         held_records = self._queue.sessions.held_records
-        held_by_lost = {number: held_records.get(number, 0) for number in self._turn.disconnected}
-        for lease_id in self._turn.expired:
+        held_by_lost = {number: held_records.get(number, 0) for number in self._update.disconnected}
+        for lease_id in self._update.expired:
             lease = self._queue.leases.get(lease_id)
             if lease is not None and (bits := overdue(lease, self._log_time_ms)):
                 self._expire(lease_id, lease, bits, held_by_lost.get(lease.session, 0))
@@ -127,8 +127,8 @@ class DeadlineApplier:
         self._queue.context.counts.expired_leases += 1
         if held_by_lost:
             self._requeuer.take_from_lost(lease, bits, LEASE_EXPIRED, held_by_lost, is_alone=False)
-        elif len(self._turn.expiry_delays_ms) == 2:
-            first_ms, longest_ms = self._turn.expiry_delays_ms
+        elif len(self._update.expiry_delays_ms) == 2:
+            first_ms, longest_ms = self._update.expiry_delays_ms
             delay_ms = backoff_ms(lease.history.failed_attempts, first_ms, longest_ms)
             self._requeuer.fail(lease, bits, LEASE_EXPIRED, self._wall_time_ms + delay_ms)
         else:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Lease, within
-from node.partition.queues.turn import SettlementOutcome
+from node.partition.queues.update import SettlementOutcome
 
 
 def outcome_of_ended(queue: Queue, lease_id: int) -> SettlementOutcome:

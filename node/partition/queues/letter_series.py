@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.partition.offset_bits import bytes_of
-from node.partition.queues.turn import LetterCopies
+from node.partition.queues.update import LetterCopies
 from node.partition.state import VERSION_BYTE, SegmentReader
 
 _SERIES = struct.Struct("<QIQI")  # first number, slot, base number, count of LetterCopies

@@ -10,12 +10,12 @@ from functools import cache
 
 from cluster import features
 from node.partition.commands import DEAD_LETTERS_MAX
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 
 DEAD_LETTER_RETRY_MS = 60_000
 
-# The fields of a turn that are ignored before a machine version.
-_TURN_FIELDS_SINCE = {
+# The fields of an update that are ignored before a machine version.
+_UPDATE_FIELDS_SINCE = {
     "extended_ranges": features.RECORD_DEADLINES,
     "settles_waiting": features.LEASE_OPTIONS,
     "counts_every_delivery": features.LEASE_OPTIONS,
@@ -35,21 +35,21 @@ _TURN_FIELDS_SINCE = {
     "letter_copies": features.OWED_LETTERS,
     "dropped_parts": features.SHARED_EXPIRIES,
 }
-ALL_TURN_FIELDS_SINCE = max(_TURN_FIELDS_SINCE.values())
-_EMPTY_TURN = QueueTurn(0)
+ALL_UPDATE_FIELDS_SINCE = max(_UPDATE_FIELDS_SINCE.values())
+_EMPTY_UPDATE = QueueUpdate(0)
 
 
-def without_newer_fields(turn: QueueTurn, machine_version: int) -> QueueTurn:
-    """Returns the turn with default values in the fields that this version ignores."""
+def without_newer_fields(update: QueueUpdate, machine_version: int) -> QueueUpdate:
+    """Returns the update with default values in the fields that this version ignores."""
     for name in _newer_fields(machine_version):
-        if getattr(turn, name):
-            turn = replace(turn, **{name: getattr(_EMPTY_TURN, name)})
-    return turn
+        if getattr(update, name):
+            update = replace(update, **{name: getattr(_EMPTY_UPDATE, name)})
+    return update
 
 
 @cache
 def _newer_fields(machine_version: int) -> list[str]:
-    return [name for name, since in _TURN_FIELDS_SINCE.items() if machine_version < since]
+    return [name for name, since in _UPDATE_FIELDS_SINCE.items() if machine_version < since]
 
 
 def retries_dead_letters(pending_records: int, machine_version: int) -> bool:

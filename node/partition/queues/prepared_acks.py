@@ -13,7 +13,7 @@ from dataclasses import replace
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import Prepared, Waiting, within
-from node.partition.queues.turn import QueueAcks, QueueTurn, reclaim_session_id
+from node.partition.queues.update import QueueAcks, QueueUpdate, reclaim_session_id
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 
 TRANSACTION_ABORTED = "the transaction was aborted"  # the reason of such a failed attempt
@@ -78,7 +78,7 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
             queue.settled.add(row.base_offset, row.bits)
             queue.count_acknowledged(row.bits.bit_count())
             continue
-        rules = QueueTurn(queue.number, row.failed_attempts_max, keeps_attempts=True)
+        rules = QueueUpdate(queue.number, row.failed_attempts_max, keeps_attempts=True)
         requeuer = Requeuer(queue, rules, wall_time_ms)
         # The consumer has processed these records and survived, so they are no suspects.
         history = replace(row.history, was_lost=False, is_suspect=False)

@@ -11,7 +11,7 @@ until it ends, and are then settled or fail. The leases of named consumers, whic
 are in the queue's `group` (redis_groups/).
 
 The leader decides which consumer gets which record. The machine only validates and records those
-decisions (turn_applier.py), so scheduling can change without a new machine version.
+decisions (update_applier.py), so scheduling can change without a new machine version.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from node.partition.queues.tables import (
     SessionTable,
     WaitingTable,
 )
-from node.partition.queues.turn import DUE, QueueTurn, SessionOpening, SettlementOutcome
+from node.partition.queues.update import DUE, QueueUpdate, SessionOpening, SettlementOutcome
 from node.partition.redis_groups.group import StreamGroup
 
 LETTER_ROWS_MAX = 50_000
@@ -68,7 +68,7 @@ _TRANSACTION_CHANGES_KEPT = 256
 
 class TransactionChanges:
     """Tells the leader which queues and sessions transactions have changed, since that happens
-    outside its turns. It is not replicated state."""
+    outside its updates. It is not replicated state."""
 
     __slots__ = ("_latest", "count")
 
@@ -398,16 +398,16 @@ class Queue:
 
     # --- settling without a consumer -------------------------------------------------------------
 
-    def confirm_dead_letters(self, turn: QueueTurn, at_ms: int) -> None:
-        """Settles the dead letters that the turn reports as stored or discarded."""
-        leaving = self.dead_letters.below(turn.dead_lettered_below, turn.waiting_letters)
+    def confirm_dead_letters(self, update: QueueUpdate, at_ms: int) -> None:
+        """Settles the dead letters that the update reports as stored or discarded."""
+        leaving = self.dead_letters.below(update.dead_lettered_below, update.waiting_letters)
         for row_id, row, bits in list(leaving):
             self.dead_letters.remove(row_id, row, bits)
             self.settled.add(row.base_offset, bits)
             if row.reason == DUE and not row.cause:  # A holding queue has passed them on.
                 self.count_acknowledged(0, bits.bit_count())
                 continue
-            lost = bits & numbered(row, turn.discarded_letters)
+            lost = bits & numbered(row, update.discarded_letters)
             self.count_removed(row.cause, row.base_offset, lost, at_ms)
             self.count_removed(row.cause, row.base_offset, bits ^ lost, at_ms, is_dead_letter=True)
 

@@ -39,7 +39,7 @@ from node.partition.queues.rows import (
     encode_rows,
     encode_sessions,
 )
-from node.partition.queues.turn import SessionOpening
+from node.partition.queues.update import SessionOpening
 from node.partition.redis_groups.group import StreamGroup
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, UnknownFormat
 

@@ -14,12 +14,12 @@ from node.partition.accounts.account import Cause
 from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS, retries_dead_letters
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Waiting, with_expiry
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     CLIENT_EXPIRED,
     FINAL_REASONS,
     LEASE_EXPIRED,
     STORED_BY_ADAPTER,
-    QueueTurn,
+    QueueUpdate,
 )
 
 # Isolation costs a round trip per record, and most losses are not caused by a record. A larger
@@ -34,19 +34,19 @@ SEPARATE_LETTER_ROWS_MAX = 10_000  # Beyond these, similar dead letters share ro
 
 
 class Requeuer:
-    """Applies the retry rules of one turn to records that the caller has removed from their row.
+    """Applies the retry rules of one update to records that the caller has removed from their row.
 
     A consumer may be lost with 100,000 leases, most of which have equal histories. The last history
     that was derived is therefore cached, and the new rows share it.
     """
 
-    def __init__(self, queue: Queue, turn: QueueTurn, now_ms: int) -> None:
+    def __init__(self, queue: Queue, update: QueueUpdate, now_ms: int) -> None:
         self._queue = queue
-        self._turn = turn
+        self._update = update
         self._now_ms = now_ms  # wall time
         self._machine_version = queue.context.machine_version
-        is_crowded = 0 < turn.retry_rows_max <= len(queue.waiting)
-        self._retry_rows = RetryRows(queue, turn) if is_crowded else None
+        is_crowded = 0 < update.retry_rows_max <= len(queue.waiting)
+        self._retry_rows = RetryRows(queue, update) if is_crowded else None
         # The caches of `_with_failure` and `after_loss`: the last arguments, and their result.
         self._failure_key: tuple[History, str | None] | None = None
         self._failure_result: History | None = None
@@ -77,7 +77,7 @@ class Requeuer:
         """Counts a failed attempt, and gives the records up if it was their last."""
         counts = self._queue.context.counts
         counts.failed_records += bits.bit_count()
-        is_last_attempt = 0 < self._turn.failed_attempts_max <= row.history.failed_attempts + 1
+        is_last_attempt = 0 < self._update.failed_attempts_max <= row.history.failed_attempts + 1
         if not is_last_attempt:
             self.requeue(row, bits, due_at_ms, reason)
             return
@@ -92,9 +92,9 @@ class Requeuer:
         """Requeues or gives up records of a lost consumer that held `held_records` in all."""
         history = lease.history
         has_failed = True
-        if self._machine_version >= features.SUSPECTS and not self._turn.counts_every_delivery:
+        if self._machine_version >= features.SUSPECTS and not self._update.counts_every_delivery:
             key = (history, held_records, is_alone)
-            has_limit = self._turn.failed_attempts_max > 0
+            has_limit = self._update.failed_attempts_max > 0
             if self._loss_result is None or self._loss_key != key:
                 self._loss_result = after_loss(
                     history, held_records=held_records, is_alone=is_alone, has_limit=has_limit
@@ -158,7 +158,7 @@ class Requeuer:
         return reason in FINAL_REASONS
 
     def _with_failure(self, history: History, reason: str) -> History:
-        kept_reason = reason if self._turn.keeps_attempts else None
+        kept_reason = reason if self._update.keeps_attempts else None
         key = history, kept_reason
         if self._failure_result is None or self._failure_key != key:
             self._failure_result = history.failed(self._now_ms, kept_reason)
@@ -190,15 +190,15 @@ class RetryRows:
 
     During a long downstream outage, each record fails on its own. A row for each would fill the
     queue, which would then deliver nothing, not even untried records. Above
-    `QueueTurn.retry_rows_max` rows, similar records therefore share a row, and lose the times and
+    `QueueUpdate.retry_rows_max` rows, similar records therefore share a row, and lose the times and
     reasons of their failed attempts.
     """
 
-    def __init__(self, queue: Queue, turn: QueueTurn) -> None:
+    def __init__(self, queue: Queue, update: QueueUpdate) -> None:
         self._waiting = queue.waiting
         self._shares_expiries = queue.context.machine_version >= features.SHARED_EXPIRIES
         # The leader has planned changes of these rows, without the records that would join.
-        planned = (*turn.dropped, *(sorting.source for sorting in turn.sorted))
+        planned = (*update.dropped, *(sorting.source for sorting in update.sorted))
         self._closed = set(planned if self._shares_expiries else ())
         self._row_ids: dict[tuple[int, ...], int] | None = None  # by merge key
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from node.partition.accounts.account import Cause
 from node.partition.offset_bits import bytes_of, lowest, offsets_of, run_bits
-from node.partition.queues.turn import LEASE_EXPIRED, LetterRoute
+from node.partition.queues.update import LEASE_EXPIRED, LetterRoute
 from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, UnknownFormat
 
 # These bound the memory that each failed record takes on every replica.

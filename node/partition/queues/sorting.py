@@ -12,7 +12,7 @@ from cluster import features
 from node.partition.offset_bits import run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import History, Waiting, with_expiry
-from node.partition.queues.turn import RecordGroup, Sorting
+from node.partition.queues.update import RecordGroup, Sorting
 
 
 def sort_new_records(queue: Queue, sorting: Sorting, next_offset: int) -> None:

@@ -20,7 +20,7 @@ from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, run_bits
 from node.partition.queues import rows
 from node.partition.queues.lease_deadlines import reduced_to
 from node.partition.queues.letter_series import INITIAL_SERIES, LetterSeries
-from node.partition.queues.turn import LetterCopies, LetterRoute
+from node.partition.queues.update import LetterCopies, LetterRoute
 
 SETTLED_LEASES_KEPT = 1_024
 
@@ -72,8 +72,9 @@ class SessionTable(dict[int, rows.Session]):
         self.has_changed = True
 
     def record_presence(self, column: tuple[int, ...], *, had_consumer: bool) -> None:
-        """Applies `QueueTurn.presence` and `QueueTurn.had_consumer`. The column has three values
-        for each session: its number, how many consumers share it, and whether it is exclusive."""
+        """Applies `QueueUpdate.presence` and `QueueUpdate.had_consumer`. The column has three
+        values for each session: its number, how many consumers share it, and whether it is
+        exclusive."""
         self.had_consumer |= had_consumer
         self.has_changed = True
         values = iter(column)
@@ -389,7 +390,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
             self.series = (*occupied, LetterSeries(number, min(free_slots)))
 
     def record_copies(self, number: int, copies: Sequence[LetterCopies]) -> None:
-        """Applies `QueueTurn.letter_copies`, unless the first of those letters has left."""
+        """Applies `QueueUpdate.letter_copies`, unless the first of those letters has left."""
         if self.number_from(number) != number:
             return
         series = self.series_of(number)

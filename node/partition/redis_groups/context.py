@@ -10,7 +10,7 @@ from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import History, Waiting
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 from node.partition.redis_groups.chunk import Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.group import StreamGroup
@@ -72,7 +72,7 @@ class StepContext:
         self.group.pending.remove_range(entry.offset, entry.offset + 1)
         history = history_of(entry)
         history.failed_attempts = max(0, history.delivery_count - 1)
-        rules = QueueTurn(queue.number, history.failed_attempts + 1, keeps_attempts=True)
+        rules = QueueUpdate(queue.number, history.failed_attempts + 1, keeps_attempts=True)
         row = Waiting(entry.offset, 1, history, 0)
         cause = Cause.REJECTION if is_fatal else Cause.DELIVERY_LIMIT
         Requeuer(queue, rules, self.now_ms).fail(row, 1, reason, cause=cause)

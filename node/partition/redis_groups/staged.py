@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from node.partition.offset_bits import first_bit
 from node.partition.queues.queue import Queue
-from node.partition.queues.turn import QueueAcks
+from node.partition.queues.update import QueueAcks
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, by_chunk
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 

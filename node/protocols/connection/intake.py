@@ -1,6 +1,6 @@
 """Decides when a connection reads, and counts the input that it holds.
 
-The intake stands between the socket and the protocol's parser. A *turn* is one call of the
+The intake stands between the socket and the protocol's parser. Each turn is one call of the
 connection's `advance`, in which it takes input from the parser.
 
 Held input is of three kinds, whose sum is reported to the `MemoryBudget`: bytes in the parser,

@@ -5,7 +5,7 @@ consecutive XACKs or XDELs of different ids. Any other command waits for all ear
 sees their effects. A reply also follows the Pub/Sub messages that arrived before its command.
 
 A "run" is a series of plain XADDs for one key, which share one future. An "exclusive" command keeps
-all later commands from starting. A "turn" is one callback of the event loop.
+all later commands from starting.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ class CatalogAccess:
         self._batches = SharedRounds(
             tasks, "catalog commands", self._propose_all, items_max=_COMMANDS_PER_BATCH
         )
-        self._turns = asyncio.Semaphore(PROPOSED_CHANGES_MAX)
+        self._proposal_slots = asyncio.Semaphore(PROPOSED_CHANGES_MAX)
 
     # Reads
 
@@ -306,17 +306,17 @@ class CatalogAccess:
         Raises RequestRefused THROTTLED if the command would be proposed too late.
         """
         reserve_s = min(_PROPOSAL_RESERVE_S, deadline.left_s() / 2)
-        gives_up_at = deadline.at - reserve_s if self._turns.locked() else None
+        gives_up_at = deadline.at - reserve_s if self._proposal_slots.locked() else None
         try:
             async with asyncio.timeout_at(gives_up_at):
-                await self._turns.acquire()
+                await self._proposal_slots.acquire()
         except TimeoutError:
             text = "too many queues and streams are being created or deleted through this node"
             raise RequestRefused("THROTTLED", text, retry_after_ms=1_000) from None
         try:
             return await _join_round(self._batches, (command, deadline), deadline)
         finally:
-            self._turns.release()
+            self._proposal_slots.release()
 
     async def _propose_all(
         self, requests: Sequence[tuple[c.CatalogCommand, Deadline]]

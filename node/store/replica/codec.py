@@ -21,7 +21,7 @@ from node.partition.accounts.account import Cause
 from node.partition.cleanup.holes import Hole
 from node.partition.commands.positions import NO_LEADER_EPOCH
 from node.partition.offset_bits import bytes_of
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     Eviction,
     ExpiredPart,
     GiveUp,
@@ -29,7 +29,7 @@ from node.partition.queues.turn import (
     LetterCopies,
     LetterRoute,
     QueueAcks,
-    QueueTurn,
+    QueueUpdate,
     RecordGroup,
     Selection,
     SessionOpening,
@@ -44,8 +44,8 @@ _BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
 _MIRRORED_TAG = b"\xe1\x03"  # field 60, fixed64
 _MIRRORED_HEADER = struct.Struct("<BI2sQ")
 _SEQUENCE_RULES = {rules.value: rules for rules in c.SequenceRules}
-_TURN_FIELDS = QueueTurn.__match_args__
-_turn_values = attrgetter(*_TURN_FIELDS)
+_UPDATE_FIELDS = QueueUpdate.__match_args__
+_update_values = attrgetter(*_UPDATE_FIELDS)
 
 T = TypeVar("T")
 
@@ -291,34 +291,34 @@ def _read(kind: type[T], body: Message, *values: object) -> T:
     return kind(*values)
 
 
-# --- queue turns: the changes that one Deliver command makes to one queue ------------------------
+# --- queue updates: the changes that one Deliver command makes to one queue ----------------------
 
 
 def _encode_deliver(message: pb.Command, command: c.Deliver) -> None:
-    is_newer = any(turn.dropped_reason or turn.keeps_attempts for turn in command.turns)
+    is_newer = any(update.dropped_reason or update.keeps_attempts for update in command.updates)
     message.machine_version = features.FAILED_ATTEMPTS if is_newer else features.QUEUES
     message.deliver.SetInParent()
-    for turn in command.turns:
-        # A turn uses few of its fields, and protobuf is slow for each one that it is given.
-        pairs = zip(_TURN_FIELDS, _turn_values(turn), strict=True)
+    for update in command.updates:
+        # An update uses few of its fields, and protobuf is slow for each one that it is given.
+        pairs = zip(_UPDATE_FIELDS, _update_values(update), strict=True)
         values = {name: value for name, value in pairs if value}
         for name, value in values.items():
-            if name in _TURN_LISTS:
-                encode_item, _ = _TURN_LISTS[name]
+            if name in _UPDATE_LISTS:
+                encode_item, _ = _UPDATE_LISTS[name]
                 values[name] = map(encode_item, value)
-        if (ahead := turn.ahead) is not None:
+        if (ahead := update.ahead) is not None:
             values["ahead"] = pb.GrantsAhead(next_offset=ahead.next_offset, granted=ahead.granted)
-        if turn.letter_route is not None:
-            values["letter_route"] = pb.LetterRoute(**turn.letter_route._asdict())
+        if update.letter_route is not None:
+            values["letter_route"] = pb.LetterRoute(**update.letter_route._asdict())
         message.deliver.turns.add(**values)
 
 
-def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
-    turn = QueueTurn(0)
+def _decode_update(body: pb.QueueTurn) -> QueueUpdate:
+    update = QueueUpdate(0)
     for field, value in body.ListFields():
         name = field.name
-        if name in _TURN_LISTS:
-            _, decode_item = _TURN_LISTS[name]
+        if name in _UPDATE_LISTS:
+            _, decode_item = _UPDATE_LISTS[name]
             value = tuple(map(decode_item, value))
         elif name == "ahead":
             value = GrantsAhead(value.next_offset, tuple(value.granted))
@@ -327,11 +327,11 @@ def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
             value = LetterRoute(value.exchange, key, value.end_number)
         elif not isinstance(value, (int, str)):
             value = tuple(value)
-        setattr(turn, name, value)
-    return turn
+        setattr(update, name, value)
+    return update
 
 
-# A turn may have a selection or a group for each record, so these avoid `_values` and `_read`.
+# An update may have a selection or a group for each record, so these avoid `_values` and `_read`.
 def _encode_selection(selection: Selection) -> pb.Selection:
     bits = bytes_of(selection.bits)
     return pb.Selection(
@@ -377,8 +377,8 @@ def _decode_sorting(body: pb.Sorting) -> Sorting:
     return Sorting(body.first, body.count, tuple(groups), body.source, body.source_due_at_ms)
 
 
-# The encoder and the decoder of each item, for the fields of a turn that are lists of messages.
-_TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
+# The encoder and the decoder of each item, for the fields of an update that are lists of messages.
+_UPDATE_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
     "opened": (_values, partial(_read, SessionOpening)),
     "given_up": (_values, partial(_read, GiveUp)),
     "evicted": (_values, partial(_read, Eviction)),
@@ -580,7 +580,7 @@ _DECODERS: dict[str, Callable[[Any, c.Stamp], c.Command]] = {
     "commit_positions": lambda body, stamp: c.CommitPositions(
         stamp, tuple(map(position_of, body.commits))
     ),
-    "deliver": lambda body, stamp: c.Deliver(stamp, tuple(map(_decode_turn, body.turns))),
+    "deliver": lambda body, stamp: c.Deliver(stamp, tuple(map(_decode_update, body.turns))),
     "trim": _decode_trim,
     "offload": lambda body, stamp: c.Offload(stamp, _segment_of(body)),
     "stage_inputs": _decode_inputs,

@@ -21,7 +21,7 @@ from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_sizes import record_sizes
 from node.partition.commands import UNSTAMPED, Append, DropPositions, Stamp
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 from node.store.replica import codec
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -70,12 +70,12 @@ async def test_what_is_due_between_two_looks_at_the_clock_is_delivered(cluster: 
         await store_each(cluster, {"delay_ms": 2_000})
         await asyncio.sleep(1.0)
         leader = queue_leader(cluster)
-        next_turn = leader.next_turn
+        build_update = leader.build_update
 
-        def a_moment_before(now: Stamp, **options) -> QueueTurn | None:
-            return next_turn(now, **options) if leader.next_due_ms(now) != 0 else None
+        def a_moment_before(now: Stamp, **options) -> QueueUpdate | None:
+            return build_update(now, **options) if leader.next_due_ms(now) != 0 else None
 
-        leader.next_turn = a_moment_before  # type: ignore[method-assign]
+        leader.build_update = a_moment_before  # type: ignore[method-assign]
         await asyncio.sleep(2.0)
         assert values(consumer) == [b"0"]
 
@@ -461,7 +461,7 @@ async def test_under_load_new_records_are_leased_as_they_are_appended(cluster: S
 @pytest.mark.longer
 @with_topic(partitions=2)
 async def test_consumers_and_leaders_that_may_propose_nothing_leave_each_other_in_peace(cluster):
-    """What a turn would give is told before it is refused. The consumer then moved its window to
+    """What an update would give is told before it is refused. The consumer then moved its window to
     the other partition, and back, without end."""
     groups = [group_of(cluster, partition) for partition in (0, 1)]
     for partition, count in ((0, 17), (1, 25)):

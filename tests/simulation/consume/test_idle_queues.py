@@ -121,7 +121,7 @@ async def test_abandoned_redis_groups_add_no_work_to_each_xadd(cluster):
     adding = asyncio.create_task(calls_during(5))
     for _ in range(200):
         await client.call("XADD", "s", "*", "f", "v")
-    assert 0 < (await adding)["QueueLeader.next_turn"] < 200
+    assert 0 < (await adding)["QueueLeader.build_update"] < 200
     assert not (await calls_during(5))["Dispatcher.tick"]
 
 

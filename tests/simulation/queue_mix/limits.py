@@ -83,7 +83,9 @@ def scale_down(patch: pytest.MonkeyPatch, names: Iterable[str]) -> set[str]:
     limits, reached = {name: LIMITS[name] for name in names}, set[str]()
     schedule = scheduler.LeaseScheduler.schedule
 
-    def observed(planner: scheduler.LeaseScheduler, *args: Any, **named: Any) -> scheduler.TurnPlan:
+    def observed(
+        planner: scheduler.LeaseScheduler, *args: Any, **named: Any
+    ) -> scheduler.UpdatePlan:
         plan = schedule(planner, *args, **named)
         reached.update(name for name, limit in limits.items() if limit.is_reached(planner))
         return plan

@@ -1,4 +1,4 @@
-"""Drives a LeaseScheduler against a real partition store, one turn at a time."""
+"""Drives a LeaseScheduler against a real partition store, one update at a time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.commands import Append, Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of
-from node.partition.queues.turn import QueueTurn, SessionOpening
+from node.partition.queues.update import QueueUpdate, SessionOpening
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.v1 import consume_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
@@ -65,12 +65,12 @@ class ScheduledQueue:
         assert isinstance(reply, Appended), reply
 
     def apply(self, **changes: Any) -> None:
-        self.node.write(Deliver(self.stamp(), (QueueTurn(self.queue.number, **changes),)))
+        self.node.write(Deliver(self.stamp(), (QueueUpdate(self.queue.number, **changes),)))
 
-    async def turn(
+    async def update(
         self, *credit: int, ack: Iterable[int] = (), is_rejected: bool = False, **changes: Any
     ) -> list[int]:
-        """Runs a turn with this credit for each session, and returns the offsets leased."""
+        """Runs an update with this credit for each session, and returns the offsets leased."""
         await asyncio.sleep(0)  # refills the budget
         settled = tuple(n for offset in ack for n in (self.lease_of[offset], offset, 1))
         first_id, index = self.queue.next_id, self.node.log.last_index + 1
@@ -89,7 +89,7 @@ class ScheduledQueue:
                 evicted=plan.evicted,
                 **changes,
             )
-        self.scheduler.turn_ended()
+        self.scheduler.update_ended()
         due_at_ms = self.scheduler.backlog.next_at_ms
         self.has_more_work = plan.has_more_work or 0 < (due_at_ms or 0) <= self.now_ms
         leased = {
@@ -102,10 +102,10 @@ class ScheduledQueue:
         return list(leased)
 
     async def drain(self, credit: int = 100_000) -> list[int]:
-        """Runs turns until the scheduler asks for no more, and returns the offsets leased."""
+        """Runs updates until the scheduler asks for no more, and returns the offsets leased."""
         leased: list[int] = []
         for _ in range(100_000):
-            leased += await self.turn(credit - len(leased))
+            leased += await self.update(credit - len(leased))
             if not self.has_more_work:
                 return leased
         raise AssertionError("the scheduler never comes to rest")

@@ -137,7 +137,7 @@ async def test_retries_share_rows_whatever_their_ttls(tmp_path):
         await q.drain()
     for offset in reversed(range(50)):
         retry = q.lease_of[offset], offset, 1, 1, q.now_ms + 40 * STEP_MS
-        await q.turn(returned=retry, retry_rows_max=1)
+        await q.update(returned=retry, retry_rows_max=1)
     assert q.queue.row_count == 1
     q.now_ms += 20 * STEP_MS
     assert await q.drain() == []
@@ -162,7 +162,7 @@ async def test_a_jump_of_the_clocks_spares_only_the_older_records_of_a_row(tmp_p
 
 @pytest.mark.parametrize("seed", tiered([27, *range(27)], quick=3))
 async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatch, seed):
-    """Mixes TTLs with merged retries, changed policies, rejected turns and new leaders."""
+    """Mixes TTLs with merged retries, changed policies, rejected updates and new leaders."""
     random = Random(seed)
     monkeypatch.setattr(budget, "SLICE_US", random.choice((60, 5_000)))
     monkeypatch.setattr(timetable, "WHOLE_TIMETABLES_MAX", 0)
@@ -187,13 +187,13 @@ async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatc
         for offset, record in enumerate(records, q.node.store.machine.next_offset):
             live[offset] = q.now_ms, record
         q.produce(records)
-        await q.turn(is_rejected=random.random() < 0.5)
+        await q.update(is_rejected=random.random() < 0.5)
         retries = []
         while leased and random.random() < 0.7:
             offset = leased.pop(random.randrange(len(leased)))
             due_ms[offset] = (q.now_ms // (4 * STEP_MS) + 1) * 4 * STEP_MS
             retries += q.lease_of[offset], offset, 1, 1, due_ms[offset]
-        await q.turn(returned=tuple(retries), retry_rows_max=1)
+        await q.update(returned=tuple(retries), retry_rows_max=1)
         taken = await q.drain(random.randrange(4))
         assert not any(map(has_expired, taken))
         leased += taken
@@ -232,7 +232,7 @@ async def test_random_delays_keep_order_and_expiry_beyond_the_limit_of_rows(tmp_
         due = [n for n, record in records.items() if record.delay_ms <= elapsed_ms]
         taken = await q.drain(50)
         assert taken == sorted(due, key=lambda n: -records[n].priority)[:50]
-        await q.turn(ack=taken)
+        await q.update(ack=taken)
         for offset in taken:
             del records[offset]
         q.now_ms += 2 * STEP_MS
@@ -254,7 +254,7 @@ async def test_the_first_delivery_of_a_new_leader_does_not_follow_the_backlog(
         await q.drain(0)
         q.change_leader()
         costs.clear()
-        while not (leased := await q.turn(1)):
+        while not (leased := await q.update(1)):
             assert q.has_more_work
         assert leased == [0]
         failover_costs.append(sum(costs))

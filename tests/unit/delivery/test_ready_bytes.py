@@ -28,6 +28,6 @@ async def test_sizes_are_exact_and_take_no_room_for_the_gaps_of_a_row(tmp_path):
     assert total == sum(sizes.values())
     assert used_bytes < 100 * len(sizes)
     for credit in (1, 30, 500):
-        for offset in await queue.turn(credit):
+        for offset in await queue.update(credit):
             del sizes[offset]
         assert await total_of(ready, queue) == sum(sizes.values())

@@ -16,7 +16,7 @@ from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.ready_rows import TENANT_RECORDS, PriorityPolicy, ReadyRows
 from node.partition.offset_bits import lowest, run_bits
 from node.partition.queues.rows import History, Lease, Waiting
-from node.partition.queues.turn import RecordGroup, Sorting
+from node.partition.queues.update import RecordGroup, Sorting
 from quorumq.v1.records_pb2 import Header, Record
 from tests.unit.delivery.scheduler_harness import ScheduledQueue
 
@@ -74,13 +74,13 @@ async def test_overdue_retries_are_taken_in_turns(tmp_path: Path) -> None:
     for row_id in range(12_000):
         q.queue.waiting[row_id] = Waiting(row_id, 1, History(delivery_count=1), 1 + row_id % 9)
     q.change_leader()
-    await q.turn()
+    await q.update()
     assert q.scheduler.supply == Supply(is_partial=True)
     await q.drain(0)
     assert q.scheduler.supply == Supply(12_000)
 
 
-def test_many_leases_that_end_together_are_told_in_turns() -> None:
+def test_many_leases_that_end_together_are_told_in_updates() -> None:
     """What one command ends is what all replicas do in one go."""
     rows = dict.fromkeys(
         range(50_000), Lease(base_offset=0, bits=1, history=History(), session=1, expires_at_ms=7)
@@ -100,7 +100,7 @@ async def test_a_lease_is_of_one_batch_though_the_consumer_before_left(tmp_path:
     for _ in range(2):
         q.produce([Record()] * 3)
     q.apply(sorted=(Sorting(0, 6, (RecordGroup(0b111111),)),))
-    await q.turn(3, 3, closed=(1, 0))
+    await q.update(3, 3, closed=(1, 0))
     assert [(lease.base_offset, lease.bits) for lease in q.queue.leases.values()] == [(3, 0b111)]
     assert [(row.base_offset, row.bits) for row in q.queue.waiting.values()] == [(0, 0b111)]
 
@@ -141,7 +141,7 @@ async def test_other_keys_pass_a_hot_key(tmp_path: Path, monkeypatch: pytest.Mon
     q.change_leader()
     assert await q.drain() == []
     assert q.scheduler.supply == Supply()
-    assert await q.turn(10, ack=[0, 30_000]) == [1, 30_001], "leased by the entry of the ack"
+    assert await q.update(10, ack=[0, 30_000]) == [1, 30_001], "leased by the entry of the ack"
 
 
 async def test_due_records_enter_the_key_index_only_up_to_its_limit(
@@ -156,7 +156,7 @@ async def test_due_records_enter_the_key_index_only_up_to_its_limit(
     leased = await q.drain()
     assert 1_000 <= len(leased) <= 6_000
     while leased:
-        leased = await q.turn(ack=leased) + await q.turn() + await q.drain()
+        leased = await q.update(ack=leased) + await q.update() + await q.drain()
     assert q.queue.settled.floor == 12_000
 
 
@@ -168,11 +168,11 @@ async def test_expiry_resumes_when_dead_letters_have_been_moved(
     q.produce(Record(ttl_ms=1_000 * n, priority=n) for n in (1, 2, 3))
     await q.drain(0)
     q.now_ms += 3_000
-    await q.turn(dropped_reason="expired")
-    await q.turn(dead_lettered_below=3)
+    await q.update(dropped_reason="expired")
+    await q.update(dead_lettered_below=3)
     assert q.queue.waiting_records == 1
     assert not q.scheduler.is_caught_up
-    await q.turn(dropped_reason="expired")
+    await q.update(dropped_reason="expired")
     assert (q.queue.waiting_records, q.queue.dead_letter_records) == (0, 1)
 
 
@@ -180,7 +180,7 @@ async def test_a_rejected_ack_does_not_release_its_key(tmp_path: Path) -> None:
     q = ScheduledQueue(tmp_path, ordered_by_key=True)
     q.produce([Record(key=b"a")] * 2)
     assert await q.drain() == [0]
-    await q.turn(10, ack=[0], is_rejected=True)
+    await q.update(10, ack=[0], is_rejected=True)
     assert await q.drain() == []
 
 
@@ -191,11 +191,11 @@ async def test_supply_counts_the_due_records_of_the_top_priority(tmp_path: Path)
     q.produce([Record()] * 4)
     await q.drain(0)
     assert q.scheduler.supply == Supply(2, priority=3)
-    assert await q.turn(3) == [5, 6, 0]
+    assert await q.update(3) == [5, 6, 0]
     assert q.scheduler.supply == Supply(8)
 
 
-async def test_deferred_work_takes_turns_across_iterations() -> None:
+async def test_deferred_work_takes_updates_across_iterations() -> None:
     budget, ran = WorkBudget(), list[str]()
 
     def work(name: str) -> None:

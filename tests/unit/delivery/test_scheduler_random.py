@@ -47,11 +47,11 @@ class SchedulerModel:
                 self.records[offset] = record
         q.produce(records)
 
-    async def turn(self) -> None:
+    async def update(self) -> None:
         random = self.random
         acked = [offset for offset in self.leased if random.random() < 0.6]
         is_rejected = random.random() < 0.2
-        leased = await self.q.turn(random.randrange(5), 3, ack=acked, is_rejected=is_rejected)
+        leased = await self.q.update(random.randrange(5), 3, ack=acked, is_rejected=is_rejected)
         for offset in () if is_rejected else acked:
             del self.records[offset], self.leased[offset]
         self._check(leased)
@@ -134,12 +134,12 @@ async def test_exactly_the_deliverable_records_are_leased(
         )[0]
         if action is not None:
             action()
-        await (model.drain() if random.random() < 0.15 else model.turn())
+        await (model.drain() if random.random() < 0.15 else model.update())
         if step == 120:
             q.node.write(SetMachineVersion(q.stamp(), features.MACHINE_VERSION))
     q.now_ms += 60_000
     await model.drain()
     while model.leased:
-        await model.turn()
+        await model.update()
         await model.drain()
     assert q.queue.settled.floor == q.node.store.machine.next_offset

@@ -1,4 +1,4 @@
-"""Compares the leases for selectors and message groups with a model, one turn at a time."""
+"""Compares the leases for selectors and message groups with a model, one update at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.delivery.queue.targeting import available, groups, scan, targeting
 from node.partition.offset_bits import offsets_of
-from node.partition.queues.turn import SessionOpening
+from node.partition.queues.update import SessionOpening
 from node.v1 import consume_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
 from tests.tiers import tiered
@@ -76,7 +76,7 @@ class TargetedQueue(ScheduledQueue):
         self.scheduler.targeting.bind(consumer)
 
     async def step(self, credit, *, ack=(), retry=(), is_rejected=False) -> list[tuple[str, int]]:
-        """Runs a turn, and returns the sessions and offsets that it has leased, in order."""
+        """Runs an update, and returns the sessions and offsets that it has leased, in order."""
         await asyncio.sleep(0)
         for consumer in self.table:
             records = consumer._state.given_records + credit.get(consumer.session.session_id, 0)
@@ -96,7 +96,7 @@ class TargetedQueue(ScheduledQueue):
             changes = {"granted": plan.granted, "selected": plan.selected, "dropped": plan.dropped}
             self.apply(settled=settled, returned=returned, sorted=tuple(plan.sorted), **changes)
             self.table.sync_from_state(index)
-        self.scheduler.turn_ended()
+        self.scheduler.update_ended()
         leased = []
         for lease_id in range(first_id, self.queue.next_id):
             if lease := self.queue.leases.get(lease_id):
@@ -109,7 +109,7 @@ class TargetedQueue(ScheduledQueue):
         return leased
 
     async def serve(self, **credit: int) -> dict[str, list[int]]:
-        """Runs turns until the scheduler rests, and returns the offsets by session."""
+        """Runs updates until the scheduler rests, and returns the offsets by session."""
         leased: dict[str, list[int]] = {}
         for _ in range(10_000):
             for name, offset in await self.step(credit):
@@ -121,7 +121,9 @@ class TargetedQueue(ScheduledQueue):
 
 
 @pytest.mark.longer
-async def test_a_long_backlog_is_searched_once_and_in_bounded_turns(tmp_path, monkeypatch) -> None:
+async def test_a_long_backlog_is_searched_once_and_in_bounded_updates(
+    tmp_path, monkeypatch
+) -> None:
     lookups, lookup = [], scan.selector_lookup
     monkeypatch.setattr(scan, "selector_lookup", lambda *a: lookups.append(0) or lookup(*a))
     queue = TargetedQueue(tmp_path)
@@ -297,7 +299,7 @@ class Model:
 
 
 def disturb(model: Model, random: Random, new_name: str, kinds, priorities) -> None:
-    """Does one of the things that happen between two turns."""
+    """Does one of the things that happen between two updates."""
     queue = model.queue
     draw = random.random()
     if draw < 0.3:
@@ -331,7 +333,9 @@ def disturb(model: Model, random: Random, new_name: str, kinds, priorities) -> N
 
 
 @pytest.mark.parametrize("seed", tiered(range(300), longer=3))
-async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypatch, seed) -> None:
+async def test_random_updates_keep_the_rules_and_strand_nothing(
+    tmp_path, monkeypatch, seed
+) -> None:
     random = Random(seed)
     monkeypatch.setattr(available, "BLOCK_OFFSETS", 16)
     monkeypatch.setattr(scan, "_STEP_US", 20)
@@ -350,7 +354,7 @@ async def test_random_turns_keep_the_rules_and_strand_nothing(tmp_path, monkeypa
         done = [offset for offset in model.holders if random.random() < 0.3]
         retry = [(at, random.choice([0, queue.now_ms + 1_000])) for at in done[::4]]
         ack = [at for at in done if at not in dict(retry)]
-        # A rejected turn may give away or close a group, which the model cannot see.
+        # A rejected update may give away or close a group, which the model cannot see.
         if random.random() < 0.05:
             await queue.step(credit, ack=ack, retry=retry, is_rejected=True)
             model.owners.clear()

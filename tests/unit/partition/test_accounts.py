@@ -14,14 +14,14 @@ from node.partition.accounts import removals
 from node.partition.accounts.account import RUNS_KEPT, Cause
 from node.partition.accounts.balance import balance_of
 from node.partition.queues import rows
-from node.partition.queues.turn import Eviction, GiveUp, LetterRoute
+from node.partition.queues.update import Eviction, GiveUp, LetterRoute
 from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint, whole_state
 from tests.unit.partition.test_queues import (
     Partition,
     assert_replay_is_equal,
     random_hole,
-    random_turn,
+    random_update,
 )
 
 
@@ -48,7 +48,7 @@ def commit(p, position, cause=Cause.UNSPECIFIED):
 
 def test_a_record_that_vanishes_or_doubles_breaks_the_balance():
     p = counting()
-    p.turn(granted=(1, 0, 0, 0, 4))
+    p.update(granted=(1, 0, 0, 0, 4))
     p.queue.leases.remove(1, p.queue.leases[1], 0b11)
     assert counts(p)["unaccounted"] == 2
     p.apply(c.PurgeQueue(p.stamp(), "q", 10))
@@ -61,8 +61,8 @@ def test_counting_begins_at_the_upgrade_with_the_records_that_are_left():
     p = Partition()
     p.apply(c.SetMachineVersion(p.stamp(), features.ACCOUNTS - 1))
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 5))
-    p.turn(settled=(1, 0, 3), given_up=(GiveUp(1, 3, 1),))
+    p.update(granted=(1, 0, 0, 0, 5))
+    p.update(settled=(1, 0, 3), given_up=(GiveUp(1, 3, 1),))
     commit(p, 4)
     p.apply(c.Trim(p.stamp(), 1, is_purge=True))
     assert balance_of(p.machine, "q") is balance_of(p.machine, "s") is None
@@ -76,11 +76,11 @@ def test_counting_begins_at_the_upgrade_with_the_records_that_are_left():
 
 def test_only_dead_letters_that_a_destination_has_stored_count_as_dead_lettered():
     p = counting()
-    p.turn(granted=(1, 0, 0, 0, 10))
-    p.turn(failed_attempts_max=1, returned=(1, 0, 4, 1, 0), given_up=(GiveUp(1, 4, 6),))
+    p.update(granted=(1, 0, 0, 0, 10))
+    p.update(failed_attempts_max=1, returned=(1, 0, 4, 1, 0), given_up=(GiveUp(1, 4, 6),))
     assert counts(p) == dict(received=10, in_flight=10)
     for _ in range(2):  # The leader repeats it.
-        p.turn(dead_lettered_below=10, discarded_letters=(2, 3, 4, 7))
+        p.update(dead_lettered_below=10, discarded_letters=(2, 3, 4, 7))
     lost = dict(delivery_limit=2, rejection=2)
     stored = dict(dead_delivery_limit=2, dead_rejection=3)
     assert counts(p) == dict(received=10, in_flight=1, **lost, **stored)
@@ -91,12 +91,12 @@ def test_only_dead_letters_that_a_destination_has_stored_count_as_dead_lettered(
 def test_dead_letters_that_wait_keep_their_numbers_and_their_route():
     p = counting()
     p.apply(c.SetMachineVersion(p.stamp(), features.DEAD_LETTER_OUTCOMES))
-    p.turn(granted=(1, 0, 0, 0, 10))
-    p.turn(given_up=(GiveUp(1, 0, 10),), letter_route=LetterRoute("dlx", ""))
+    p.update(granted=(1, 0, 0, 0, 10))
+    p.update(given_up=(GiveUp(1, 0, 10),), letter_route=LetterRoute("dlx", ""))
     for _ in range(2):  # The leader repeats it.
-        p.turn(dead_lettered_below=10, waiting_letters=(2, 3, 5, 7), discarded_letters=(3, 4))
+        p.update(dead_lettered_below=10, waiting_letters=(2, 3, 5, 7), discarded_letters=(3, 4))
     assert counts(p) == dict(received=10, in_flight=4, rejection=1, dead_rejection=5)
-    p.turn(dead_lettered_below=6)
+    p.update(dead_lettered_below=6)
     ((row_id, row),) = p.queue.dead_letters.items()
     assert list(rows.numbered_offsets(row)) == [(6, 5), (10, 9)]
     assert rows.decode_rows(b"", rows.encode_rows([(row_id, row)])) == [(row_id, row)]
@@ -133,14 +133,14 @@ def random_command(random, p):
     offset = random.randrange(end + 1)
     if random.random() < 0.6:
         evicted = [Eviction(row, 5) for row in p.queue.waiting if random.random() < 0.2]
-        turn = replace(
-            random_turn(random, p.queue),
+        update = replace(
+            random_update(random, p.queue),
             evicted=tuple(evicted),
             evicted_reason=random.choice(("", "maxlen")),
             purged_below=random.choice((0, 99)),
             discarded_letters=tuple(sorted(random.sample(range(1, 9), 4))),
         )
-        return c.Deliver(stamp, (turn,))
+        return c.Deliver(stamp, (update,))
     position = c.PositionCommit("s", offset, cause=random.choice((Cause.UNSPECIFIED, Cause.SEEK)))
     return random.choice(
         [

@@ -26,7 +26,7 @@ from node.partition.commands import (
 )
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.queues.turn import GiveUp, QueueTurn, SessionOpening
+from node.partition.queues.update import GiveUp, QueueUpdate, SessionOpening
 from node.store.replica import codec
 from tests.tiers import tiered
 
@@ -116,9 +116,9 @@ class Partition:
     def open_queue(self, position: int = 0) -> None:
         self.apply(OpenQueue(NOW, "q", position))
 
-    def turn(self, **fields) -> None:
+    def update(self, **fields) -> None:
         opened = (SessionOpening("s", 1_000, ""),)
-        self.apply(Deliver(NOW, (QueueTurn(self.queue.number, opened=opened, **fields),)))
+        self.apply(Deliver(NOW, (QueueUpdate(self.queue.number, opened=opened, **fields),)))
 
     @property
     def queue(self):
@@ -145,8 +145,8 @@ def test_the_last_record_stays_and_a_repeat_changes_nothing() -> None:
 def test_only_what_a_queue_has_settled_is_removed() -> None:
     partition = Partition(10)
     partition.open_queue()
-    partition.turn(granted=(1, 0, 0, 0, 6))
-    partition.turn(
+    partition.update(granted=(1, 0, 0, 0, 6))
+    partition.update(
         settled=(1, 1, 2), returned=(1, 3, 1, 1, 0), given_up=(GiveUp(1, 4, 1, "", b""),)
     )
     assert partition.compact(run_bits(0, 9)).records == 2
@@ -177,9 +177,9 @@ def test_a_queue_skips_removed_records_and_counts_exactly() -> None:
     partition.compact(0b0110_0110_1011)
     partition.open_queue()
     assert (partition.queue.cursor, partition.queue.backlog_records(12)) == (2, 5)
-    partition.turn(granted=(1, 0, 0, 2, 3))
+    partition.update(granted=(1, 0, 0, 2, 3))
     assert (partition.queue.leased_records, partition.queue.cursor) == (2, 7)
-    partition.turn(settled=(1, 0, 0))
+    partition.update(settled=(1, 0, 0))
     assert (partition.queue.settled.floor, partition.queue.backlog_records(12)) == (7, 3)
     assert partition.apply(PurgeQueue(NOW, "q", 9)).passed_records == 2
     assert partition.queue.cursor == 11

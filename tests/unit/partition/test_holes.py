@@ -21,9 +21,9 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.machine import PartitionMachine
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     GiveUp,
-    QueueTurn,
+    QueueUpdate,
     RecordGroup,
     SessionOpening,
     Sorting,
@@ -90,7 +90,7 @@ class Partition:
             self.apply(OpenQueue(NOW, name, 0))
             count, number = self.machine.next_offset, self.index
             self.apply(
-                Deliver(NOW, (QueueTurn(number, opened=opened, granted=(1, 0, 0, 0, count)),))
+                Deliver(NOW, (QueueUpdate(number, opened=opened, granted=(1, 0, 0, 0, count)),))
             )
 
     def apply(self, command: object) -> None:
@@ -100,7 +100,7 @@ class Partition:
     def settle(self, name: str, first: int, count: int) -> None:
         queue = self.machine.queues.get(name)
         assert queue is not None
-        self.apply(Deliver(NOW, (QueueTurn(queue.number, settled=(1, first, count)),)))
+        self.apply(Deliver(NOW, (QueueUpdate(queue.number, settled=(1, first, count)),)))
 
     def batch_at(self, offset: int) -> BatchPlace | None:
         """As the store gives it."""
@@ -160,7 +160,7 @@ def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> No
     machine, number = partition.machine, partition.machine.queues.get("one").number  # type: ignore[union-attr]
     letters = random.sample(range(machine.next_offset), 3)
     for offset in letters:
-        partition.apply(Deliver(NOW, (QueueTurn(number, given_up=(GiveUp(1, offset, 1),)),)))
+        partition.apply(Deliver(NOW, (QueueUpdate(number, given_up=(GiveUp(1, offset, 1),)),)))
 
     def left() -> list[BatchPlace]:
         trim = due.next(
@@ -185,7 +185,7 @@ def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> No
         Trim(NOW, machine.next_offset, tuple(every))
     )  # decided before they were given up
     assert left() == [*kept, last]
-    partition.apply(Deliver(NOW, (QueueTurn(number, dead_lettered_below=4),)))
+    partition.apply(Deliver(NOW, (QueueUpdate(number, dead_lettered_below=4),)))
     assert left() == []
 
 
@@ -196,9 +196,9 @@ def test_dead_letters_of_several_batches_keep_all_of_them() -> None:
         machine.apply(index, 1, Append(NOW, b"b", 2))
     machine.apply(5, 1, OpenQueue(NOW, "q", 0))
     expiring = Sorting(0, 6, (RecordGroup(0b111111, expires_at_ms=9),))
-    machine.apply(6, 1, Deliver(NOW, (QueueTurn(5, sorted=(expiring,)),)))
+    machine.apply(6, 1, Deliver(NOW, (QueueUpdate(5, sorted=(expiring,)),)))
     later = Stamp(10, 10)
-    expired = QueueTurn(5, dropped=(1,), dropped_reason="expired")
+    expired = QueueUpdate(5, dropped=(1,), dropped_reason="expired")
     machine.apply(7, 1, Deliver(later, (expired,)))
     machine.apply(8, 1, Trim(later, 6, (Hole(2, 4, 1, 2, 2),)))
     assert machine.count_records() == 8
@@ -226,10 +226,10 @@ def test_batches_that_go_cost_one_scan_of_the_rows_and_mostly_none() -> None:
         machine.apply(index, 1, Append(NOW, b"b", 2))
     machine.apply(11, 1, OpenQueue(NOW, "q", 0))
     opened = SessionOpening("s", 0)
-    machine.apply(12, 1, Deliver(NOW, (QueueTurn(11, opened=(opened,)),)))
-    machine.apply(13, 1, Deliver(NOW, (QueueTurn(11, granted=(1, 0, 0, 0, 16)),)))
+    machine.apply(12, 1, Deliver(NOW, (QueueUpdate(11, opened=(opened,)),)))
+    machine.apply(13, 1, Deliver(NOW, (QueueUpdate(11, granted=(1, 0, 0, 0, 16)),)))
     given_up, settled = (GiveUp(1, 0, 1),), (1, 2, 2, 1, 6, 2)
-    machine.apply(14, 1, Deliver(NOW, (QueueTurn(11, given_up=given_up, settled=settled),)))
+    machine.apply(14, 1, Deliver(NOW, (QueueUpdate(11, given_up=given_up, settled=settled),)))
     (queue,) = machine.queues
     holes = [Hole(first, first + 2, 1, first // 2 + 1, first // 2 + 1) for first in range(0, 20, 4)]
     machine.apply(15, 1, Trim(NOW, 0, (Hole(2, 4, 1, 2, 2), Hole(6, 8, 1, 4, 4))))

@@ -15,7 +15,7 @@ from node.partition.commands import (
 )
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
-from node.partition.queues.turn import EXPIRE_NOW
+from node.partition.queues.update import EXPIRE_NOW
 from tests.unit.partition.test_imports import apply, whole_state
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
@@ -31,7 +31,7 @@ def partition_at(machine_version: int) -> Partition:
 @pytest.mark.parametrize(("machine_version", "at_ms"), [(6, 0), (7, 1_000_050)])
 def test_a_lease_on_an_append_records_its_time(machine_version: int, at_ms: int) -> None:
     p = partition_at(machine_version)
-    p.turn(granted=(1, 0, 0, 0, 10))
+    p.update(granted=(1, 0, 0, 0, 10))
     p.now_ms = 50
     p.append(2, grants=(2, 1, 0, 0, 2))
     assert p.queue.leases[2].history.first_delivered_at_ms == at_ms
@@ -39,9 +39,9 @@ def test_a_lease_on_an_append_records_its_time(machine_version: int, at_ms: int)
 
 def test_a_backup_restores_delivery_times() -> None:
     p = partition_at(7)
-    p.turn(granted=(1, 0, 0, 0, 4))
+    p.update(granted=(1, 0, 0, 0, 4))
     p.now_ms = 50
-    p.turn(extended=(1, EXPIRE_NOW), granted=(2, 0, 2, 0, 2))
+    p.update(extended=(1, EXPIRE_NOW), granted=(2, 0, 2, 0, 2))
     state, restored = pack_segments(whole_state(p.machine).items()), PartitionMachine(7)
     apply(restored, Append(UNSTAMPED, b"b", 10))
     apply(restored, StageState(UNSTAMPED, 0, state))
@@ -55,7 +55,7 @@ def test_a_backup_restores_delivery_times() -> None:
 @pytest.mark.parametrize(("machine_version", "pending"), [(6, [10, 10, 10]), (7, [10, 5, 2])])
 def test_records_leave_queues_when_they_depart(machine_version: int, pending: list[int]) -> None:
     p, checkpoint, seen = partition_at(machine_version), Checkpoint(), []
-    p.turn(granted=(1, 0, 0, 0, 2))
+    p.update(granted=(1, 0, 0, 0, 2))
     for number, have_arrived in ((1, False), (6, True)):
         p.apply(Redrive(p.stamp(), 1, 1, 0b1100111, "s", "t", 0))
         checkpoint.take(p.machine)

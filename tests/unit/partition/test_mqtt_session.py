@@ -7,7 +7,7 @@ import pytest
 from node.partition import commands as c
 from node.partition.mqtt_session import CONNECTED, ENDED, FENCED, OFFLINE, packet_id_of
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.queues.turn import Eviction, RecordGroup, Sorting
+from node.partition.queues.update import Eviction, RecordGroup, Sorting
 from node.v1 import mqtt_sessions_pb2 as pb
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
@@ -111,10 +111,10 @@ def test_each_record_is_settled_held_or_waiting_whatever_the_leader_evicts(seed)
         end = s.machine.next_offset
         read = list(offsets_of(0, queue.settled.unsettled(0, run_bits(unread, end - unread))))
         if count := random.randint(0, end - queue.cursor):
-            s.turn(sorted=(Sorting(queue.cursor, count, (RecordGroup(run_bits(0, count)),)),))
+            s.update(sorted=(Sorting(queue.cursor, count, (RecordGroup(run_bits(0, count)),)),))
         if queue.waiting and random.random() < 0.5:
             row_id, row = next(iter(queue.waiting.items()))
-            s.turn(evicted=(Eviction(row_id, row.bits & -row.bits),))
+            s.update(evicted=(Eviction(row_id, row.bits & -row.bits),))
         sent = read[: random.randint(0, 4)]
         unread, delivered = max([unread, *(one + 1 for one in sent)]), delivered + len(sent)
         settled = {one for one in sorted(held.union(sent)) if random.random() < 0.6}

@@ -21,7 +21,7 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.offset_bits import offsets_of
-from node.partition.queues.turn import QueueAcks
+from node.partition.queues.update import QueueAcks
 from node.partition.redis_groups import chunk, consumers, reads
 from node.partition.redis_groups.group import PENDING_LEASE_ID
 from node.partition.redis_streams.removal import delete_entries
@@ -187,7 +187,7 @@ class Run:
 
     def lease_elsewhere(self) -> None:
         if taken := self.fresh(1):
-            self.p.turn(granted=(self.p.queue.session_numbers["a"], 0, 0, taken[0], 1))
+            self.p.update(granted=(self.p.queue.session_numbers["a"], 0, 0, taken[0], 1))
             self.pending.pop(taken[0], None)
 
     def cancel(self) -> None:

@@ -18,7 +18,7 @@ from node.partition.commands import (
 from node.partition.queues.lease_deadlines import DEADLINES_MAX, overdue
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import SUSPECTS_AT_FIRST_LOSS_MAX
-from node.partition.queues.turn import GiveUp, QueueTurn, SessionOpening, SettlementOutcome
+from node.partition.queues.update import GiveUp, QueueUpdate, SessionOpening, SettlementOutcome
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
 from tests.unit.queue_model import QueueModel, seen
@@ -29,18 +29,18 @@ def leased(records: int, lease_ms: int = 0) -> Partition:
     p = Partition(records)
     p.apply(SetMachineVersion(p.stamp(), 5))
     p.two_sessions()
-    p.turn(granted=(1, lease_ms, 0, 0, records))
+    p.update(granted=(1, lease_ms, 0, 0, records))
     return p
 
 
 def test_a_large_window_is_isolated_after_its_second_loss() -> None:
     count = SUSPECTS_AT_FIRST_LOSS_MAX + 1
     p, checkpoint = leased(count), Checkpoint()
-    p.turn(closed=(1, 1), failed_attempts_max=1)
+    p.update(closed=(1, 1), failed_attempts_max=1)
     assert not p.queue.waiting[2].history.is_suspect
     checkpoint.take(p.machine)
-    p.turn(granted=(2, 0, 2, 0, count))
-    p.turn(closed=(2, 1), failed_attempts_max=1)
+    p.update(granted=(2, 0, 2, 0, count))
+    p.update(closed=(2, 1), failed_attempts_max=1)
     (row,) = p.queue.waiting.values()
     assert (row.history.is_suspect, row.history.failed_attempts) == (True, 0)
     assert_replay_is_equal(p, checkpoint)
@@ -50,13 +50,13 @@ def test_merged_deadlines_are_never_early_and_survive_a_checkpoint() -> None:
     count = 2 * DEADLINES_MAX
     p, checkpoint = leased(count, 1_000), Checkpoint()
     for offset in range(1, count):
-        p.turn(extended=(1, 5_000 + offset), extended_ranges=(0, offset, 1))
+        p.update(extended=(1, 5_000 + offset), extended_ranges=(0, offset, 1))
     lease = p.queue.leases[1]
     assert len(lease.deadlines) == DEADLINES_MAX
     assert not any(overdue(lease, 4_999 + offset) >> offset for offset in range(1, count))
     assert overdue(lease, 5_000 + count) == lease.bits
     p.now_ms = 1_000
-    p.turn(expired=(1,))
+    p.update(expired=(1,))
     assert p.queue.waiting_records == 1
     checkpoint.take(p.machine)
     assert [queue.leases for queue in checkpoint.restore().queues] == [p.queue.leases]
@@ -64,7 +64,7 @@ def test_merged_deadlines_are_never_early_and_survive_a_checkpoint() -> None:
 
 def test_an_extension_may_name_a_huge_range() -> None:
     p = leased(3, 1_000)
-    outcomes = p.turn(extended=(1, 9_000), extended_ranges=(0, 1, 1 << 52))
+    outcomes = p.update(extended=(1, 9_000), extended_ranges=(0, 1, 1 << 52))
     assert outcomes == [SettlementOutcome.SETTLED]
     assert p.queue.leases[1].deadlines == ((1_000, 0b001), (9_000, 0b110))
 
@@ -72,9 +72,9 @@ def test_an_extension_may_name_a_huge_range() -> None:
 def test_giving_up_is_final_however_many_dead_letters_are_pending() -> None:
     size = DEAD_LETTERS_MAX
     p = leased(3 * size)
-    p.turn(given_up=tuple(GiveUp(1, n * size, size) for n in range(3)))
+    p.update(given_up=tuple(GiveUp(1, n * size, size) for n in range(3)))
     assert (p.queue.waiting_records, p.queue.is_backpressured) == (0, True)
-    p.turn(dead_lettered_below=2 * size + 1)
+    p.update(dead_lettered_below=2 * size + 1)
     assert (p.queue.settled.floor, p.queue.is_backpressured) == (2 * size, False)
 
 
@@ -87,8 +87,9 @@ def test_dead_letters_deleted_by_an_operator_do_not_count_as_dropped() -> None:
     assert p.queue.dropped.retention == 6
 
 
-def failure_turn(random: Random, queue: Queue, attempts_max: int) -> QueueTurn:
-    """Returns a turn that extends, expires and loses live leases, and leases the records again."""
+def failure_update(random: Random, queue: Queue, attempts_max: int) -> QueueUpdate:
+    """Returns an update that extends, expires and loses live leases, and leases the records
+    again."""
 
     def some_ranges(share: float) -> list[tuple[int, int, int]]:
         return [
@@ -103,7 +104,7 @@ def failure_turn(random: Random, queue: Queue, attempts_max: int) -> QueueTurn:
 
     extended = some_ranges(0.4)
     sources = [(0, queue.cursor), *((n, row.base_offset) for n, row in queue.waiting.items())]
-    return QueueTurn(
+    return QueueUpdate(
         queue.number,
         attempts_max,
         opened=(SessionOpening(random.choice("ab"), 5_000),),
@@ -128,9 +129,11 @@ def test_lost_and_partly_expired_leases_match_the_model() -> None:
         model.is_version_5 = True
         for step in range(25):
             p.now_ms += 10
-            turn, now = failure_turn(random, p.queue, seed % 4), p.stamp()
-            outcomes = model.apply(turn, log_time_ms=now.log_time_ms, wall_time_ms=now.wall_time_ms)
-            assert p.apply(Deliver(now, (turn,))) == Delivered((bytes(outcomes),)), seed
+            update, now = failure_update(random, p.queue, seed % 4), p.stamp()
+            outcomes = model.apply(
+                update, log_time_ms=now.log_time_ms, wall_time_ms=now.wall_time_ms
+            )
+            assert p.apply(Deliver(now, (update,))) == Delivered((bytes(outcomes),)), seed
             assert seen(p.queue, 20, p.machine.holes) == model.records, seed
             assert p.queue.dropped == model.dropped, seed
             if step in (5, 12):

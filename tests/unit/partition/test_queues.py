@@ -32,11 +32,11 @@ from node.partition.machine import PartitionMachine
 from node.partition.queues.old_versions import DEAD_LETTER_RETRY_MS
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import FailedAttempt
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     EXPIRE_NOW,
     GiveUp,
     GrantsAhead,
-    QueueTurn,
+    QueueUpdate,
     RecordGroup,
     Selection,
     SessionOpening,
@@ -72,8 +72,8 @@ class Partition:
     def append(self, records: int, grants: tuple[int, ...] = ()) -> None:
         self.apply(Append(self.stamp(), b"b", records, grants=grants))
 
-    def turn(self, **changes: object) -> list[SettlementOutcome]:
-        reply = self.apply(Deliver(self.stamp(), (QueueTurn(2, **changes),)))  # type: ignore[arg-type]
+    def update(self, **changes: object) -> list[SettlementOutcome]:
+        reply = self.apply(Deliver(self.stamp(), (QueueUpdate(2, **changes),)))  # type: ignore[arg-type]
         assert isinstance(reply, Delivered)
         return [SettlementOutcome(outcome) for outcome in reply.outcomes[0]]
 
@@ -84,39 +84,39 @@ class Partition:
         return queue
 
     def two_sessions(self) -> None:
-        self.turn(opened=(SessionOpening("a", 5_000), SessionOpening("b", 5_000)))
+        self.update(opened=(SessionOpening("a", 5_000), SessionOpening("b", 5_000)))
 
 
 def test_a_record_is_leased_settled_and_never_given_again() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 4, 2, 0, 0, 4, 6))
+    p.update(granted=(1, 0, 0, 0, 4, 2, 0, 0, 4, 6))
     assert [(lease.base_offset, lease.session) for lease in p.queue.leases.values()] == [
         (0, 1),
         (4, 2),
     ]
-    assert p.turn(settled=(1, 1, 2, 2, 4, 6)) == [_O.SETTLED, _O.SETTLED]
+    assert p.update(settled=(1, 1, 2, 2, 4, 6)) == [_O.SETTLED, _O.SETTLED]
     assert p.queue.settled.floor == 0, "record 0 is still held"
-    assert p.turn(settled=(1, 0, 1)) == [_O.SETTLED]
+    assert p.update(settled=(1, 0, 1)) == [_O.SETTLED]
     assert p.queue.settled.floor == 3
-    assert p.turn(settled=(1, 0, 2, 2, 0, 0, 1, 3, 1)) == [
+    assert p.update(settled=(1, 0, 2, 2, 0, 0, 1, 3, 1)) == [
         _O.ALREADY_SETTLED,
         _O.ALREADY_SETTLED,
         _O.SETTLED,
     ]
     assert p.queue.settled.floor == p.queue.cursor == 10
-    p.turn(granted=(1, 0, 0, 0, 10))
+    p.update(granted=(1, 0, 0, 0, 10))
     assert not p.queue.leases
 
 
 def test_who_settles_what_was_given_back_is_not_told_that_it_is_done() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 3))
-    p.turn(returned=(1, 1, 1, 0, 0))
-    p.turn(settled=(1, 0, 1, 1, 2, 1))
+    p.update(granted=(1, 0, 0, 0, 3))
+    p.update(returned=(1, 1, 1, 0, 0))
+    p.update(settled=(1, 0, 1, 1, 2, 1))
     assert 1 not in p.queue.leases, "the lease ended with a settlement"
-    assert p.turn(settled=(1, 1, 1)) == [_O.LEASE_LOST]
+    assert p.update(settled=(1, 1, 1)) == [_O.LEASE_LOST]
 
 
 def test_leases_of_records_to_come_are_void_if_these_are_others() -> None:
@@ -124,10 +124,10 @@ def test_leases_of_records_to_come_are_void_if_these_are_others() -> None:
     p.two_sessions()
     ahead = GrantsAhead(6, (1, 0, 0, 1, 3, 2, 0, 0, 4, 2))
     p.append(2)
-    p.turn(ahead=ahead)
+    p.update(ahead=ahead)
     assert not p.queue.leases, "records 3 to 5 are not there"
     p.append(3)
-    p.turn(ahead=ahead)
+    p.update(ahead=ahead)
     assert [(lease.base_offset, lease.session) for lease in p.queue.leases.values()] == [
         (1, 1),
         (4, 2),
@@ -155,15 +155,15 @@ def test_a_grant_on_an_append_is_void_when_older_records_wait() -> None:
 def test_a_lease_that_was_extended_does_not_expire() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 1_000, 0, 0, 2))
+    p.update(granted=(1, 1_000, 0, 0, 2))
     p.now_ms = 900
-    assert p.turn(extended=(1, 1_000)) == [_O.SETTLED]
+    assert p.update(extended=(1, 1_000)) == [_O.SETTLED]
     p.now_ms = 1_500
-    p.turn(expired=(1,))
+    p.update(expired=(1,))
     assert list(p.queue.leases) == [1]
     p.now_ms = 1_900
-    p.turn(expired=(1,))
-    assert p.turn(settled=(1, 0, 2)) == [_O.LEASE_LOST]
+    p.update(expired=(1,))
+    assert p.update(settled=(1, 0, 2)) == [_O.LEASE_LOST]
     (row,) = p.queue.waiting.values()
     assert (row.history.delivery_count, row.history.failed_attempts) == (1, 1)
 
@@ -171,26 +171,26 @@ def test_a_lease_that_was_extended_does_not_expire() -> None:
 def test_a_release_is_no_failed_attempt_and_a_lost_consumer_is_one() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 1, 2, 0, 0, 1, 1))
-    p.turn(closed=(1, 0, 2, 1))
+    p.update(granted=(1, 0, 0, 0, 1, 2, 0, 0, 1, 1))
+    p.update(closed=(1, 0, 2, 1))
     assert [row.history.failed_attempts for row in p.queue.waiting.values()] == [0, 1]
 
 
 def test_what_fails_too_often_is_given_up_once_and_settled_when_it_arrived() -> None:
     p = Partition(records=3)
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 3))
-    p.turn(failed_attempts_max=2, returned=(1, 0, 3, 1, 0))
+    p.update(granted=(1, 0, 0, 0, 3))
+    p.update(failed_attempts_max=2, returned=(1, 0, 3, 1, 0))
     (row_id,) = p.queue.waiting
-    p.turn(granted=(2, 0, row_id, 0, 3))
+    p.update(granted=(2, 0, row_id, 0, 3))
     (lease_id,) = p.queue.leases
-    p.turn(failed_attempts_max=2, returned=(lease_id, 0, 3, 1, 0))
+    p.update(failed_attempts_max=2, returned=(lease_id, 0, 3, 1, 0))
     (dead,) = p.queue.dead_letters.values()
     assert (dead.first_number, dead.bits, dead.history.failed_attempts) == (1, 0b111, 2)
-    p.turn(dead_lettered_below=3)
+    p.update(dead_lettered_below=3)
     (dead,) = p.queue.dead_letters.values()
     assert (dead.first_number, dead.bits) == (3, 0b100)
-    p.turn(dead_lettered_below=4)
+    p.update(dead_lettered_below=4)
     assert not p.queue.dead_letters
     assert p.queue.settled.floor == 3
 
@@ -199,11 +199,11 @@ def test_a_replica_that_was_restored_keeps_the_same_of_a_failure() -> None:
     """Two records fail alike at the same time, and only of the second one it is kept why."""
     p, checkpoint = Partition(), Checkpoint()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 1, 1, 0, 0, 1, 1))
-    p.turn(returned=(1, 0, 0, 1, 0))
+    p.update(granted=(1, 0, 0, 0, 1, 1, 0, 0, 1, 1))
+    p.update(returned=(1, 0, 0, 1, 0))
     checkpoint.take(p.machine)
     restored = checkpoint.restore()
-    p.turn(returned=(2, 0, 0, 1, 0), keeps_attempts=True)
+    p.update(returned=(2, 0, 0, 1, 0), keeps_attempts=True)
     restored.apply(len(p.history), 1, p.history[-1])
     (queue,) = restored.queues
     assert queue.waiting == p.queue.waiting
@@ -213,31 +213,31 @@ def test_a_replica_that_was_restored_keeps_the_same_of_a_failure() -> None:
 def test_seeking_back_voids_leases_and_sessions_and_late_settlements_change_nothing() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 10))
-    p.turn(settled=(1, 0, 5))
+    p.update(granted=(1, 0, 0, 0, 10))
+    p.update(settled=(1, 0, 5))
     p.apply(SeekQueue(p.stamp(), "q", 2))
-    assert p.turn(settled=(1, 5, 5)) == [_O.LEASE_LOST]
+    assert p.update(settled=(1, 5, 5)) == [_O.LEASE_LOST]
     assert (p.queue.settled.floor, p.queue.cursor) == (2, 2)
     assert not p.queue.sessions
-    assert p.turn(granted=(1, 0, 0, 2, 1)) == []
+    assert p.update(granted=(1, 0, 0, 2, 1)) == []
     assert not p.queue.leases, "of a session that is no more"
 
 
 def test_a_long_run_behind_one_stuck_record_costs_bits() -> None:
     p = Partition(records=1)
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 1))
+    p.update(granted=(1, 0, 0, 0, 1))
     for _ in range(200):
         p.append(5_000)
-        p.turn(granted=(2, 0, 0, p.queue.cursor, 5_000))
+        p.update(granted=(2, 0, 0, p.queue.cursor, 5_000))
         (*_, lease_id) = p.queue.leases
-        assert p.turn(settled=(lease_id, 0, 0)) == [_O.SETTLED]
+        assert p.update(settled=(lease_id, 0, 0)) == [_O.SETTLED]
     assert p.queue.settled.floor == 0
     assert p.queue.settled.holds_run(1, 1_000_001)
     checkpoint = Checkpoint()
     checkpoint.take(p.machine)
     assert sum(map(len, checkpoint.segments.values())) < 10_000
-    p.turn(settled=(1, 0, 1))
+    p.update(settled=(1, 0, 1))
     assert p.queue.settled.floor == 1_000_001
     checkpoint.take(p.machine)
     assert not [name for name in checkpoint.segments if b"settled/" in name][1:]
@@ -253,10 +253,10 @@ def test_many_records_that_failed_alone_share_rows() -> None:
             checkpoint.take(p.machine)
         p.now_ms += 100
         next_id = p.queue.next_id
-        p.turn(granted=tuple(n for at in range(first, first + 10) for n in (1, 0, 0, at, 1)))
+        p.update(granted=tuple(n for at in range(first, first + 10) for n in (1, 0, 0, at, 1)))
         due_ms = p.now_ms // 60_000 * 60_000 + 5_000_000
         leases = range(next_id, p.queue.next_id)
-        p.turn(
+        p.update(
             returned=tuple(n for lease_id in leases for n in (lease_id, 0, 0, 1, due_ms)),
             reasons=((0, "no answer"),),
             keeps_attempts=True,
@@ -277,7 +277,7 @@ def test_many_records_that_failed_alone_share_rows() -> None:
     assert checkpoint.segments == expected
 
 
-def random_turn(random: Random, queue: Queue) -> QueueTurn:
+def random_update(random: Random, queue: Queue) -> QueueUpdate:
     """One that mostly makes sense: it names what is there, and sometimes what is not."""
     leases = [*queue.leases, *queue.leases, *queue.waiting, 1, 99]
 
@@ -290,7 +290,7 @@ def random_turn(random: Random, queue: Queue) -> QueueTurn:
     sessions = (*queue.sessions, 9)
     sources = (0, 0, *queue.waiting)
     give_up = some(leases, offsets, counts)[:3]
-    return QueueTurn(
+    return QueueUpdate(
         2,
         failed_attempts_max=random.choice((0, 2)),
         opened=(SessionOpening(random.choice("ab"), 5_000),) if random.random() < 0.3 else (),
@@ -383,7 +383,7 @@ def _compare(random: Random) -> None:
             model.is_version_5, model.is_version_7 = True, upgrades[step] == 7
         p.now_ms += random.choice((0, 1, 10))
         match random.choice(
-            ["turn"] * 8 + ["append", "seek", "trim", "hole", "cancel", "checkpoint"]
+            ["update"] * 8 + ["append", "seek", "trim", "hole", "cancel", "checkpoint"]
         ):
             case "append":
                 p.append(3)
@@ -412,10 +412,10 @@ def _compare(random: Random) -> None:
             case "checkpoint":
                 checkpoint.take(p.machine)
             case _:
-                turn = random_turn(random, p.queue)
-                reply = p.apply(Deliver(p.stamp(), (turn,)))
-                told = model.apply(turn, log_time_ms=p.now_ms, wall_time_ms=p.now_ms + 1_000_000)
-                assert reply == Delivered((bytes(told),)), f"{turn}"
+                update = random_update(random, p.queue)
+                reply = p.apply(Deliver(p.stamp(), (update,)))
+                told = model.apply(update, log_time_ms=p.now_ms, wall_time_ms=p.now_ms + 1_000_000)
+                assert reply == Delivered((bytes(told),)), f"{update}"
         known = seen(p.queue, p.machine.next_offset, p.machine.holes)
         assert known == model.records, f"{p.history[-1]}"
         waiting = sum(record.state in ("new", "waiting") for record in known)
@@ -465,8 +465,8 @@ def assert_replay_is_equal(p: Partition, checkpoint: Checkpoint) -> None:
 def test_a_deleted_queue_leaves_nothing_in_checkpoints() -> None:
     p = Partition()
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, 4))
-    p.turn(settled=(1, 2, 1))
+    p.update(granted=(1, 0, 0, 0, 4))
+    p.update(settled=(1, 2, 1))
     checkpoint = Checkpoint()
     checkpoint.take(p.machine)
     assert [name for name in checkpoint.segments if name.startswith(b"queues/")]
@@ -480,13 +480,13 @@ def test_rows_that_came_and_went_cost_a_checkpoint_nothing() -> None:
     p = Partition(3_000)
     p.two_sessions()
     for offset in range(3_000):
-        p.turn(granted=(1, 0, 0, offset, 1))
+        p.update(granted=(1, 0, 0, offset, 1))
         if offset != 1_000:
-            p.turn(settled=(p.queue.next_id - 1, 0, 0))
+            p.update(settled=(p.queue.next_id - 1, 0, 0))
     assert len(p.queue.ids.changed_blocks) < 15
     names = [name for name, _ in p.machine.freeze().changed_segments() if b"/rows/" in name]
     assert len(names) == 1
-    p.turn(settled=(next(iter(p.queue.leases)), 0, 0))
+    p.update(settled=(next(iter(p.queue.leases)), 0, 0))
     assert dict(p.machine.freeze().changed_segments())[names[0]] is None
 
 
@@ -495,7 +495,7 @@ def test_cancelled_records_are_passed_in_pieces_of_any_size() -> None:
     p.two_sessions()
     p.apply(CancelRecords(p.stamp(), "q", tuple(range(10, 40, 3))))
     for first, count in ((0, 11), (11, 3), (14, 36)):
-        p.turn(granted=(1, 0, 0, first, count))
+        p.update(granted=(1, 0, 0, first, count))
     held = [n for lease in p.queue.leases.values() for n in _offsets(lease.base_offset, lease.bits)]
     assert held == [n for n in range(50) if n not in range(10, 40, 3)]
     assert not p.queue.cancelled
@@ -510,16 +510,16 @@ def test_with_too_many_dead_letters_on_their_way_others_wait_for_room(reason: st
     """Their topic is missing or full: nothing is lost, and the queue stays bounded."""
     p = Partition(DEAD_LETTERS_MAX + 5)
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, DEAD_LETTERS_MAX, 1, 0, 0, DEAD_LETTERS_MAX, 5))
-    p.turn(given_up=(GiveUp(1, 0, 0),))
-    assert p.turn(given_up=(GiveUp(2, 0, 0, reason),)) == [_O.SETTLED]
+    p.update(granted=(1, 0, 0, 0, DEAD_LETTERS_MAX, 1, 0, 0, DEAD_LETTERS_MAX, 5))
+    p.update(given_up=(GiveUp(1, 0, 0),))
+    assert p.update(given_up=(GiveUp(2, 0, 0, reason),)) == [_O.SETTLED]
     assert p.queue.dead_letter_records == DEAD_LETTERS_MAX
     ((row_id, row),) = p.queue.waiting.items()
     assert row.due_at_ms == p.machine.wall_time_ms + DEAD_LETTER_RETRY_MS
     assert row.history.failed_attempts == 1
-    p.turn(dead_lettered_below=2, selected=(Selection(1, 0, row_id, row.bits),))
+    p.update(dead_lettered_below=2, selected=(Selection(1, 0, row_id, row.bits),))
     (lease_id,) = p.queue.leases
-    p.turn(given_up=(GiveUp(lease_id, 0, 0, reason),))
+    p.update(given_up=(GiveUp(lease_id, 0, 0, reason),))
     assert p.queue.dead_letter_records == DEAD_LETTERS_MAX + 4
 
 

@@ -25,7 +25,7 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.queues.prepared_acks import TRANSACTION_ABORTED
-from node.partition.queues.turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from node.partition.queues.update import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
 from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
@@ -40,7 +40,7 @@ class Participant(Partition):
         super().__init__()
         self.apply(SetMachineVersion(self.stamp(), features.TRANSACTIONS))
         self.two_sessions()
-        self.turn(granted=(1, 1_000, 0, 0, 4))
+        self.update(granted=(1, 1_000, 0, 0, 4))
 
     def inputs(self, producer: int, acks=(), positions=()) -> Reason | None:
         ref = TransactionRef(producer, 1, self.stamp().wall_time_ms)
@@ -82,11 +82,11 @@ def test_only_the_outcome_changes_a_prepared_record(commit: bool) -> None:
     assert p.prepare(1, 0, 2) is p.prepare(1, 0, 3) is None, "a repeat is accepted"
     row_id = min(p.queue.prepared)
     checkpoint = p.checkpoint()
-    assert p.turn(settled=(1, 0, 1, row_id, 0, 1), settles_waiting=True) == [LOST, LOST]
-    assert p.turn(returned=(1, 0, 1, 0, 0), given_up=(GiveUp(1, 1, 1),)) == [LOST, LOST]
+    assert p.update(settled=(1, 0, 1, row_id, 0, 1), settles_waiting=True) == [LOST, LOST]
+    assert p.update(returned=(1, 0, 1, 0, 0), given_up=(GiveUp(1, 1, 1),)) == [LOST, LOST]
     assert p.prepare(1, 0, 1, producer=2) is Reason.LEASE_LOST
     p.now_ms = 2_000
-    p.turn(expired=(1, row_id), closed=(1, 1), dropped=(row_id,))
+    p.update(expired=(1, row_id), closed=(1, 1), dropped=(row_id,))
     p.apply(PurgeQueue(p.stamp(), "q", 10, spares_leases=True))
     assert p.queue.leased_records == p.queue.pending_records(10) == 3
     assert p.machine.removable(0, 0b1111) == 0b1000
@@ -107,7 +107,7 @@ def test_only_the_outcome_changes_a_prepared_record(commit: bool) -> None:
 )
 def test_one_lost_record_refuses_all_inputs(loss: dict) -> None:
     p = Participant()
-    p.turn(**loss)
+    p.update(**loss)
     acks = (QueueAcks("q", 0, (1, 0, 2, 1, 2, 2)),)
     assert p.inputs(1, acks, (PositionCommit("s", 5),)) is Reason.LEASE_LOST
     assert not p.queue.prepared
@@ -116,16 +116,16 @@ def test_one_lost_record_refuses_all_inputs(loss: dict) -> None:
 
 def test_a_record_that_came_twice_cannot_be_acknowledged_under_both_leases() -> None:
     p = Participant()
-    p.turn(closed=(1, 1))
-    p.turn(granted=(2, 0, 2, 0, 4))
+    p.update(closed=(1, 1))
+    p.update(granted=(2, 0, 2, 0, 4))
     assert p.prepare(3, 0, 1) is None
     assert p.prepare(1, 0, 1) is Reason.LEASE_LOST
 
 
 def test_a_reclaimed_record_is_found_by_its_old_lease() -> None:
     p = Participant()
-    p.turn(extended=(1, EXPIRE_NOW), keeps_attempts=True)
-    p.turn(extended=(1, 1_000), extended_ranges=(0, 2, 1), reclaimed=(0, 2))
+    p.update(extended=(1, EXPIRE_NOW), keeps_attempts=True)
+    p.update(extended=(1, 1_000), extended_ranges=(0, 2, 1), reclaimed=(0, 2))
     assert p.prepare(1, 2, 1) is p.prepare(1, 2, 1) is None
     p.end(True)
     assert p.queue.settled.holds_all(2, 1)
@@ -137,7 +137,7 @@ def test_aborts_count_as_failed_attempts_and_a_commit_can_give_up() -> None:
     p.end(False)
     ((row_id, row),) = p.queue.waiting.items()
     assert [one.reason for one in row.history.attempts] == [TRANSACTION_ABORTED]
-    p.turn(granted=(2, 0, row_id, 0, 1))
+    p.update(granted=(2, 0, row_id, 0, 1))
     p.prepare(row_id + 1, 0, 1, producer=2, limit=2)
     p.prepare(producer=3, given_up=(GiveUp(1, 1, 2, "rejected", b"headers"),))
     checkpoint = p.checkpoint()
@@ -267,14 +267,14 @@ def test_every_record_is_settled_or_in_one_row_whatever_happens(seed: int) -> No
             case 0 | 1:
                 source = random.choice([0, *queue.waiting])
                 at = queue.waiting[source].base_offset if source else queue.cursor
-                p.turn(granted=(1, 0, source, at, 4))
+                p.update(granted=(1, 0, source, at, 4))
             case 2 | 3 | 4:
                 p.prepare(lease_id, first, 2, producer=random.choice(open_ones), limit=3)
             case 5:
                 p.end(random.random() < 0.5, open_ones.pop(random.randrange(2)))
                 open_ones.append(step + 3)
             case 6:
-                p.turn(settled=(lease_id, first, 1), returned=(lease_id, first + 1, 1, 1, 0))
+                p.update(settled=(lease_id, first, 1), returned=(lease_id, first + 1, 1, 1, 0))
             case 7:
                 p.stage(first, producer=random.choice(open_ones))
                 checkpoint.take(p.machine)

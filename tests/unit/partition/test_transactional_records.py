@@ -40,7 +40,7 @@ from node.partition.commands import (
 )
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
-from node.partition.queues.turn import GiveUp, QueueAcks, QueueTurn, SessionOpening
+from node.partition.queues.update import GiveUp, QueueAcks, QueueUpdate, SessionOpening
 from node.store.replica import codec
 
 NOW = Stamp(1_000, 1_000)
@@ -113,7 +113,7 @@ def test_late_and_repeated_commands_agree_with_a_model(seed: int) -> None:
     random, partition, model = Random(seed), Partition(), Model()
     machine, leased = partition.machine, list[int]()
     number = partition.apply(OpenQueue(NOW, "q", 0)).queue
-    partition.apply(Deliver(NOW, (QueueTurn(number, opened=(SessionOpening("s", 9_000, ""),)),)))
+    partition.apply(Deliver(NOW, (QueueUpdate(number, opened=(SessionOpening("s", 9_000, ""),)),)))
     queue = machine.queues.numbered(number)
     for step in range(150):
         ref = TransactionRef(random.randint(1, 3), 1 + step // 12 + random.randrange(3), 900)
@@ -147,7 +147,7 @@ def test_late_and_repeated_commands_agree_with_a_model(seed: int) -> None:
             model.first = max(model.first, min(below, model.stable))
         else:
             cursor, known = queue.cursor, set(queue.leases)
-            grant = QueueTurn(number, granted=(queue.next_session - 1, 0, 0, cursor, count))
+            grant = QueueUpdate(number, granted=(queue.next_session - 1, 0, 0, cursor, count))
             partition.apply(Deliver(NOW, (grant,)))
             new = [lease for lease_id, lease in queue.leases.items() if lease_id not in known]
             leased = [n for lease in new for n in offsets_of(lease.base_offset, lease.bits)]
@@ -221,7 +221,7 @@ def test_nothing_removes_or_skips_the_records_of_an_open_transaction() -> None:
 def test_an_append_leases_no_record_of_an_open_transaction() -> None:
     partition = Partition()
     number = partition.apply(OpenQueue(NOW, "q", 0)).queue
-    partition.apply(Deliver(NOW, (QueueTurn(number, opened=(SessionOpening("s", 9_000, ""),)),)))
+    partition.apply(Deliver(NOW, (QueueUpdate(number, opened=(SessionOpening("s", 9_000, ""),)),)))
     queue = partition.machine.queues.numbered(number)
     partition.apply(batch(A, grants=(number, queue.next_session - 1, 0, 0, 1)))
     assert not queue.leases

@@ -1,12 +1,12 @@
-"""Indexes the consumers of a queue leader, so that a turn visits only those that it affects.
+"""Indexes the consumers of a queue leader, so that an update visits only those that it affects.
 
 A consumer is *pooled* if its node directs credit by supply reports. The others, such as pulls, are
 told one by one whether the queue has a backlog. A consumer that *takes over* is an exclusive
 consumer of ActiveMQ: the oldest one receives all records, and the others are on standby.
 
-A *turn* is the queue's part of one log entry. A *pull* is a single request for records, and its
-session is recognized by having no timeout. A consumer's `number` is that of its session, or 0 until
-it is bound to one. A *suspect* is a record that may have crashed a consumer.
+A *pull* is a single request for records, and its session is recognized by having no timeout. A
+consumer's `number` is that of its session, or 0 until it is bound to one. A *suspect* is a record
+that may have crashed a consumer.
 """
 
 from __future__ import annotations
@@ -148,10 +148,12 @@ class ConsumerTable:
 
     @contextmanager
     def serving_new_pulls(self) -> Iterator[None]:
-        """Lets a turn lease records to the pulls whose sessions it opens, which saves a Raft round.
+        """Lets an update lease records to the pulls whose sessions it opens, which saves a Raft
+        round.
 
-        Their numbers are predictable, because only turns open sessions, in the order of `opening`,
-        and no other turn is in flight. The pulls receive the leases when they are bound.
+        Their numbers are predictable, because only updates open sessions, in the order of
+        `opening`, and no other update is in flight. The pulls receive the leases when they are
+        bound.
         """
         sessions = self._queue.sessions
         number = self._queue.next_session
@@ -160,7 +162,7 @@ class ConsumerTable:
             for consumer in self.opening:
                 if consumer.session.session_id in sessions.numbers:
                     continue
-                # A run of one key must wait until this turn has classified the newest records.
+                # A run of one key must wait until this update has classified the newest records.
                 is_pull = not consumer.session.session_timeout_ms
                 if is_pull and not (consumer.session.key_runs or consumer.detached):
                     pulls.append((consumer, consumer.phase))

@@ -17,7 +17,7 @@ class QueueContext(NamedTuple):
     queue: Queue  # the replicated state, which the leader only reads
     reader: BatchReader
     settings: Callable[[], QueueSettings]  # returns the current settings
-    wake: Callable[[], None]  # requests a turn: the queue's part of the next log entry
+    wake: Callable[[], None]  # requests a QueueUpdate
     consumers: ConsumerTable
     isolation: SuspectIsolation
     scheduler: LeaseScheduler

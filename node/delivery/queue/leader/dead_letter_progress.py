@@ -1,7 +1,7 @@
 """Records in the log which dead letters of a queue have reached their destination.
 
-The queue's next turn carries the progress of their mover (dead_letters/mover.py) into the log. A
-turn is one command of the queue's leader. A queue numbers its dead letters consecutively.
+The queue's next update carries the progress of their mover (dead_letters/mover.py) into the log. A
+queue numbers its dead letters consecutively.
 
 A queue can lose its dead-letter exchange while dead letters still wait for it. The log therefore
 also records that exchange, the *route*, so that they go there under any leader. The route is None
@@ -21,15 +21,15 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.offset_bits import first_bit, ranges_of, run_bits
-from node.partition.queues.turn import LetterCopies, LetterRoute, QueueTurn
+from node.partition.queues.update import LetterCopies, LetterRoute, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
 
 class DeadLetterProgress(LeaderPart):
-    """Repeats the mover's progress in every turn until the state machine has removed those rows.
+    """Repeats the mover's progress in every update until the state machine has removed those rows.
 
-    `record_moved` stores the progress, `add_to` copies it to each turn, and `turn_ended` clears it
-    once it has been applied. The `waiters` resume then, or when the leader ends.
+    `record_moved` stores the progress, `add_to` copies it to each update, and `update_ended` clears
+    it once it has been applied. The `waiters` resume then, or when the leader ends.
     """
 
     def __init__(self, context: QueueContext) -> None:
@@ -38,11 +38,11 @@ class DeadLetterProgress(LeaderPart):
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
         self._waiting: tuple[int, ...] = ()
-        # These three are as in QueueTurn, and are cleared when a turn with them has ended.
+        # These three are as in QueueUpdate, and are cleared when an update with them has ended.
         self._series_from = 0
         self._copies: tuple[LetterCopies, ...] = ()
         self._copies_from = 0
-        self._is_proposed = False  # The latest turn has all that the mover waits for.
+        self._is_proposed = False  # The latest update has all that the mover waits for.
         self._arrival: asyncio.Event | None = None  # wakes `await_letter`
         self._awaited_number = 0
         self.waiters: list[asyncio.Future[None]] = []
@@ -149,33 +149,34 @@ class DeadLetterProgress(LeaderPart):
         number."""
         rules = settings.rules
         if rules is not None and rules.dead_letter_exchange is not None:
-            # A LetterRoute equals the tuple of its fields, which is cheaper to build in every turn.
+            # A LetterRoute equals the tuple of its fields, which is cheaper to build in every
+            # update.
             current = rules.dead_letter_exchange, rules.dead_letter_routing_key, 0
             if self._route != current:
                 self._route = LetterRoute(rules.dead_letter_exchange, rules.dead_letter_routing_key)
         elif self._route is not None and not self._route.end_number:
             self._route = self._route._replace(end_number=self._queue.next_dead_letter)
 
-    def add_to(self, turn: QueueTurn, settings: QueueSettings) -> None:
-        """Puts the progress into a turn, and a changed route as soon as a letter may need it."""
+    def add_to(self, update: QueueUpdate, settings: QueueSettings) -> None:
+        """Puts the progress into an update, and a changed route as soon as a letter may need it."""
         queue = self._queue
-        turn.dead_lettered_below = self._moved_below
-        turn.discarded_letters = self._discarded
-        turn.waiting_letters = self._waiting
-        turn.letter_series_from = self._series_from
-        turn.letter_copies = self._copies
-        turn.letter_copies_from = self._copies_from
+        update.dead_lettered_below = self._moved_below
+        update.discarded_letters = self._discarded
+        update.waiting_letters = self._waiting
+        update.letter_series_from = self._series_from
+        update.letter_copies = self._copies
+        update.letter_copies_from = self._copies_from
         self._is_proposed = True
         if settings.rules is not None or self._route is not None:
             self._update_route(settings)
         if self._route != queue.dead_letters.route:
             may_have_letters = (
-                queue.dead_letters or queue.leased_records or turn.dropped or turn.evicted
+                queue.dead_letters or queue.leased_records or update.dropped or update.evicted
             )
             if may_have_letters and queue.context.machine_version >= features.DEAD_LETTER_OUTCOMES:
-                turn.letter_route = self._route
+                update.letter_route = self._route
 
-    def turn_ended(self) -> None:
+    def update_ended(self) -> None:
         if self._arrival is not None:  # New letters may have joined an existing row.
             self.note_arrival()
         if not (self.waiters and self._is_proposed):
@@ -207,5 +208,5 @@ class DeadLetterProgress(LeaderPart):
 
 
 def _column(first_number: int, bits: int) -> tuple[int, ...]:
-    """Returns the ranges of the set bits as a flat tuple, the form that a QueueTurn takes."""
+    """Returns the ranges of the set bits as a flat tuple, the form that a QueueUpdate takes."""
     return tuple(chain.from_iterable(ranges_of(first_number, bits)))

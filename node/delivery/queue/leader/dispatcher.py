@@ -1,13 +1,12 @@
-"""Combines the turns of a partition's queues into Deliver commands. Runs on the partition leader.
+"""Combines the updates of a partition's queues into Deliver commands. Runs on the partition leader.
 
-A *turn* is what one queue records in a command: its new leases, settlements and sessions.
-
-    _request_turn ──► _run ──► _propose ──► (Raft) ──► _proposal_ended ──► _send_leases
-                       ▲───────────────────────────────────────────────────────┘
+    _request_update ──► _run ──► _propose ──► (Raft) ──► _proposal_ended ──► _send_leases
+                         ▲───────────────────────────────────────────────────────┘
 
 One command is in flight at a time, so each decision is based on applied state. Requests that arrive
 meanwhile share the next command, so commands grow with the load instead of multiplying. A command
-covers the queues that asked for a turn (turn_requests.py), as far as the node's work budget allows.
+covers the queues that asked for an update (update_requests.py), as far as the node's work budget
+allows.
 
 Timeouts are advanced by the registry's periodic *tick*. A dispatcher gets one after each change,
 and then none until the next change or deadline, so idle queues cost no CPU time.
@@ -24,11 +23,11 @@ from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRef
 from cluster.interfaces import StorageError
 from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import TURN_US
+from node.base.work.budget import QUEUE_UPDATE_US
 from node.delivery.queue.leader.leader_table import LeaderTable
 from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader
 from node.delivery.queue.leader.queue_timers import QueueTimers
-from node.delivery.queue.leader.turn_requests import TurnRequests
+from node.delivery.queue.leader.update_requests import UpdateRequests
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import Overflow
 from node.partition.commands import Append, Deliver, Delivered
@@ -54,11 +53,11 @@ class Dispatcher:
         self._budget = reader.budget
         self._node = node
         self._leaders = LeaderTable(
-            local, topic_id, reader, node, self._request_turn, self._defer_turn, self._run
+            local, topic_id, reader, node, self._request_update, self._defer_update, self._run
         )
         self._loop = asyncio.get_running_loop()
 
-        self._requests = TurnRequests()
+        self._requests = UpdateRequests()
         self._timers = QueueTimers()
         self._in_flight: list[QueueLeader] | None = None  # the queues in the proposed command
         self._backoff_timer = Timer()  # blocks proposals after Raft has refused one
@@ -96,10 +95,10 @@ class Dispatcher:
         for leader in self._leaders.busy.values():
             leader.planner.report_damage()
 
-    # --- requesting turns ------------------------------------------------------------------------
+    # --- requesting updates ----------------------------------------------------------------------
 
-    def _request_turn(self, number: int, *, later: bool = False) -> None:
-        """Marks a queue as busy and requests its turn. With `later`, the turn may linger."""
+    def _request_update(self, number: int, *, later: bool = False) -> None:
+        """Marks a queue as busy and requests its update. With `later`, the update may linger."""
         leader = self._leaders.by_number.get(number)
         if leader is not None:
             self._leaders.idle.pop(number, None)
@@ -113,14 +112,14 @@ class Dispatcher:
         else:
             self._requests.acks_only.discard(number)
 
-    def _defer_turn(self, number: int, outcomes: asyncio.Future[bytes]) -> None:
-        """Requests a deferred turn for a queue that has a consumer, and is therefore busy."""
+    def _defer_update(self, number: int, outcomes: asyncio.Future[bytes]) -> None:
+        """Requests a deferred update for a queue that has a consumer, and is therefore busy."""
         if not self.has_ended:
             self._requests.add_deferred(number)
             self.local.raft.defer(self._run_lingering, outcomes)
 
     def wake(self) -> None:
-        """Gives every queue that is in use a turn."""
+        """Gives every queue that is in use an update."""
         self._requests.acks_only.clear()
         self._requests.pending.update(dict.fromkeys(self._leaders.busy))
         self._run_soon()
@@ -148,7 +147,7 @@ class Dispatcher:
             self._is_run_scheduled = True
             self._loop.call_soon(self._run)
 
-    # --- proposing turns -------------------------------------------------------------------------
+    # --- proposing updates -----------------------------------------------------------------------
 
     def _run(self) -> None:
         """Processes what the partition has applied, and proposes a command if a queue wants one."""
@@ -166,7 +165,7 @@ class Dispatcher:
             try:
                 self._propose()
             except StorageError as error:
-                # The engine failed after this turn was scheduled, and the node is about to stop.
+                # The engine failed after this update was scheduled, and the node is about to stop.
                 logger.warning("group %d: cannot lease records: %s", self.local.group_id, error)
                 self.end()
 
@@ -183,17 +182,17 @@ class Dispatcher:
                 leader.transaction_changed(session_id)
 
     def _propose(self) -> None:
-        """Collects the turns of the pending queues, and proposes them as one command."""
+        """Collects the updates of the pending queues, and proposes them as one command."""
         if self._backoff_timer.pending:
-            return  # Consumers react at once even to a refused turn, so retrying now would spin.
+            return  # Consumers react at once even to a refused update, so retrying now would spin.
         if self.local.store.clock.is_correcting:
-            return  # The turn would mix two times. A new dispatcher follows.
+            return  # The update would mix two times. A new dispatcher follows.
         if self._requests.lingering:
             self._requests.stop_lingering()
         now = self.local.store.stamp()
         index = self.local.group.last_index + 1
         leaders = []
-        turns = []
+        updates = []
         # A queue that asks again during this loop waits for the next command.
         for _ in range(len(self._requests.pending)):
             if self._budget.is_exhausted:
@@ -202,33 +201,33 @@ class Dispatcher:
             number, _ = self._requests.pending.popitem(last=False)
             if (leader := self._leaders.busy.get(number)) is None:
                 continue
-            self._budget.spend(TURN_US)
+            self._budget.spend(QUEUE_UPDATE_US)
             leader.sync_from_state()
             has_only_acks = number in self._requests.acks_only
-            turn = leader.next_turn(now, index=index, has_only_acks=has_only_acks)
+            update = leader.build_update(now, index=index, has_only_acks=has_only_acks)
             self._requests.acks_only.discard(number)
-            if turn is not None:
+            if update is not None:
                 leaders.append(leader)
-                turns.append(turn)
+                updates.append(update)
                 continue
-            leader.turn_failed(index)
+            leader.update_failed(index)
             if leader.is_idle and number not in self._requests.pending:
                 self._leaders.set_idle(number)
             else:
-                self._timers.schedule(leader, now, self._request_turn)
-        if turns:
-            self._submit(Deliver(now, tuple(turns)), leaders, index)
+                self._timers.schedule(leader, now, self._request_update)
+        if updates:
+            self._submit(Deliver(now, tuple(updates)), leaders, index)
 
     def _submit(self, command: Deliver, leaders: list[QueueLeader], index: int) -> None:
-        """Proposes the turns of these queues, which are pending again if Raft refuses."""
+        """Proposes the updates of these queues, which are pending again if Raft refuses."""
         try:
             future = self.local.group.propose(
                 codec.encode(command), command, expected_term=self.term
             )
         except RaftRefused as error:
-            logger.debug("group %d: no turn: %s", self.local.group_id, error)
+            logger.debug("group %d: no update: %s", self.local.group_id, error)
             for leader in leaders:
-                leader.turn_failed(index)
+                leader.update_failed(index)
                 self._requests.pending[leader.queue.number] = None
             self._backoff_timer.start(_BACKOFF_S, self._run_soon)
             return
@@ -252,7 +251,7 @@ class Dispatcher:
         reply = future.result()
         assert isinstance(reply, Delivered), f"{reply!r} to a Deliver"
         for leader, outcomes in zip(leaders, reply.outcomes, strict=True):
-            leader.turn_ended(outcomes)
+            leader.update_ended(outcomes)
         if self.has_ended or self._end_if_deposed():
             return
         self._send_leases(leaders)
@@ -263,12 +262,12 @@ class Dispatcher:
             self._run_soon()
 
     def _send_leases(self, leaders: Iterable[QueueLeader]) -> None:
-        """Sends the new leases of these queues, and arranges their next turns."""
+        """Sends the new leases of these queues, and arranges their next updates."""
         for leader in leaders:
             leader.sync_from_state()
             if leader.scheduler.is_caught_up or leader.planner.awaits_credit:
                 if leader.may_have_due_times:
-                    self._timers.schedule(leader, self.local.store.stamp(), self._request_turn)
+                    self._timers.schedule(leader, self.local.store.stamp(), self._request_update)
             elif not leader.settlements.acks.linger.pending:
                 self._requests.pending[leader.queue.number] = None
 
@@ -340,9 +339,9 @@ class Dispatcher:
         leaders.poll_idle(self._end_if_deposed)
         with_rules = tuple(leaders.with_rules.values())
         abandoned = [one for one in with_rules if one.lifetime.abandon_if_due(elapsed_ms)]
-        # A turn can change a leader without writing an entry, so a tick must follow it.
-        is_turn_due = self._is_run_scheduled or self._requests.pending or self._requests.lingering
-        if needs_tick or is_turn_due or leaders.unpolled:
+        # An update can change a leader without writing an entry, so a tick must follow it.
+        is_update_due = self._is_run_scheduled or self._requests.pending or self._requests.lingering
+        if needs_tick or is_update_due or leaders.unpolled:
             leaders.ticks.request()
         elif with_rules:
             self._resting = with_rules
@@ -356,8 +355,8 @@ class Dispatcher:
         stable_offset = self.local.store.machine.stable_offset
         now = self.local.store.stamp()
         is_behind = any(offset != stable_offset for offset in leaders.idle.values())
-        has_turns = self._in_flight or self._requests.pending or self._requests.lingering
-        if is_behind or has_turns or leaders.is_adding:
+        has_updates = self._in_flight or self._requests.pending or self._requests.lingering
+        if is_behind or has_updates or leaders.is_adding:
             return 0
         if not all(one.is_unused for one in leaders.busy.values()):
             return 0

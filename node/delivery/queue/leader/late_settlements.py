@@ -2,7 +2,7 @@
 
 A settlement, such as an acknowledgement, is *late* if its records have returned to a waiting row or
 gone to another lease. Both are *rows*, and share one sequence of ids. The leader replaces the ended
-lease by the current row before it proposes a turn, its next command. The state machine therefore
+lease by the current row before it proposes a QueueUpdate. The state machine therefore
 needs no index by offset, and followers do no extra work.
 
 A caller may also *reclaim* a record whose lease has expired, if nobody else holds it yet. The
@@ -31,7 +31,7 @@ from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.key_order import KeyOrderPolicy
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, Lease, Waiting, within
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     EXPIRE_NOW,
     LEASE_EXPIRED,
     RECLAIM_PREFIX,
@@ -132,7 +132,8 @@ class LeaseReclaims:
         self._queue = queue
         self._reader = reader
         self._late = late
-        # Sessions that may hold reclaimed records. While there are none, a turn costs nothing here.
+        # Sessions that may hold reclaimed records. While there are none, an update costs nothing
+        # here.
         self._sessions = {
             session_id
             for session_id in queue.session_numbers
@@ -186,7 +187,7 @@ class LeaseReclaims:
     def column(
         self, reclaims: Sequence[Reclaim], key_order: KeyOrderPolicy | None
     ) -> tuple[int, ...]:
-        """Returns the turn's `reclaimed` column: pairs of an entry of `extended` and a row id.
+        """Returns the update's `reclaimed` column: pairs of an entry of `extended` and a row id.
         Reclaims that would break a key's order are left out."""
         column: list[int] = []
         for reclaim in reclaims:

@@ -1,11 +1,9 @@
 """Keeps a QueueLeader for each queue of a partition, on behalf of its dispatcher.
 
-A *turn* is a queue's part of one log entry, in which it leases and settles records.
-
-A queue is *busy* from the moment at which it asks for a turn until a turn finds it unused, and
-*idle* otherwise. The dispatcher follows busy queues after every applied entry. Idle ones are only
-polled here, a few at each of the registry's periodic ticks, so that thousands of them do not slow
-down appends.
+A queue is *busy* from the moment at which it asks for an update until an update finds it unused,
+and *idle* otherwise. The dispatcher follows busy queues after every applied entry. Idle ones are
+only polled here, a few at each of the registry's periodic ticks, so that thousands of them do not
+slow down appends.
 """
 
 from __future__ import annotations
@@ -35,16 +33,16 @@ _ADD_US = 150  # the estimated time to create a leader
 class LeaderTable:
     """Holds the leaders of one partition. All tables are by queue number.
 
-    `request_turn` and `defer_turn` take such a number. `resume` is called when `sync` has run out
-    of work budget and can continue.
+    `request_update` and `defer_update` take such a number. `resume` is called when `sync` has run
+    out of work budget and can continue.
     """
 
     local: LocalReplica
     topic_id: str
     reader: BatchReader
     node: DispatcherContext
-    request_turn: Callable[..., None]
-    defer_turn: Callable[[int, asyncio.Future[bytes]], None]
+    request_update: Callable[..., None]
+    defer_update: Callable[[int, asyncio.Future[bytes]], None]
     resume: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -52,7 +50,7 @@ class LeaderTable:
         self.with_rules: dict[int, QueueLeader] = {}  # those that have QueueRules
         self.rejecting: dict[int, QueueLeader] = {}  # those whose rules can refuse an append
         self.busy: dict[int, QueueLeader] = {}
-        self.idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
+        self.idle: dict[int, int] = {}  # the other queues, with the end offset at their last update
         self.unpolled = 0  # how many idle queues are still to be polled
         self.is_adding = False  # Some queues still wait for their leaders.
         self.has_ended = False
@@ -108,7 +106,7 @@ class LeaderTable:
             self._complete_changes = queues.changes
 
     def add(self, queue: Queue) -> None:
-        """Creates the queue's leader, and requests its first turn."""
+        """Creates the queue's leader, and requests its first update."""
         if (settings := self.node.settings_of(queue.subscription_id)) is None:
             return  # It was deleted, and node/log/maintenance.py will drop it.
         last_known = settings
@@ -127,9 +125,9 @@ class LeaderTable:
             topic_id=self.topic_id,
             settings=current_settings,
             # Consumers keep `wake`, and may have to wait for the garbage collector.
-            wake=partial(weakly(self.request_turn), queue.number),
-            wake_later=partial(self.request_turn, queue.number, later=True),
-            defer=partial(self.defer_turn, queue.number),
+            wake=partial(weakly(self.request_update), queue.number),
+            wake_later=partial(self.request_update, queue.number, later=True),
+            defer=partial(self.defer_update, queue.number),
         )
         self._configure(queue.number, settings)
         interrupted_below = self.node.interruptions.sessions_below(self.local.group_id, queue)
@@ -137,7 +135,7 @@ class LeaderTable:
             leader.close_interrupted(interrupted_below)
 
     def follow_settings(self) -> None:
-        """Gives a turn to each queue whose settings have changed, even if it is idle."""
+        """Gives an update to each queue whose settings have changed, even if it is idle."""
         version = self.node.catalog.alterations
         if self.catalog_version != version:
             self.catalog_version = version
@@ -157,7 +155,7 @@ class LeaderTable:
             self.rejecting[number] = self.by_number[number]
         else:
             self.rejecting.pop(number, None)
-        self.request_turn(number)
+        self.request_update(number)
 
     def set_idle(self, number: int) -> None:
         del self.busy[number]
@@ -182,7 +180,7 @@ class LeaderTable:
             self.idle[number] = seen_offset  # moves it behind the others
             due_ms = self.by_number[number].next_due_ms(now)
             if seen_offset != machine.stable_offset or (due_ms is not None and due_ms <= 0):
-                self.request_turn(number)
+                self.request_update(number)
             elif due_ms is not None:
                 self.ticks.request_in(min(due_ms, TIMER_S_MAX * 1000))
 
@@ -192,7 +190,7 @@ class LeaderTable:
             table.clear()
         self.rejecting.clear()
         self.is_adding = False
-        self.request_turn = self.defer_turn = self.resume = ignore
+        self.request_update = self.defer_update = self.resume = ignore
 
 
 class TickRequests:

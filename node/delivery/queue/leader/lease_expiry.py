@@ -8,7 +8,7 @@ from heapq import heapify, heappop, heappush
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.partition.commands import Stamp
 from node.partition.queues.rows import Lease
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 
 _RETRY_MS = 1_000
 _STALE_MAX = 1_000  # The heap may exceed twice the number of leases by this much.
@@ -18,16 +18,16 @@ _OVERDUE_MAX = 20_000  # They take each replica 60 ms, and 200,000 records may e
 class LeaseExpiry:
     """Orders the state machine's `leases` by their deadlines, in log time.
 
-    The leader calls `watch` for each new lease. `add_to` puts the overdue leases into a turn, the
-    queue's part of the next log entry. `turn_ended` watches those again that the turn has extended
-    or only partly expired.
+    The leader calls `watch` for each new lease. `add_to` puts the overdue leases into a
+    QueueUpdate. `update_ended` watches those again that the update has extended or only partly
+    expired.
     """
 
     def __init__(self, leases: Mapping[int, Lease]) -> None:
-        self.is_expiring = False  # The latest turn ends overdue leases and is not applied yet.
+        self.is_expiring = False  # The latest update ends overdue leases and is not applied yet.
         self._leases = leases
         self._heap: list[tuple[int, int]] = []  # deadline, lease id
-        self._rescheduled: tuple[int, ...] = ()  # the leases whose deadlines that turn changes
+        self._rescheduled: tuple[int, ...] = ()  # the leases whose deadlines that update changes
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -61,17 +61,17 @@ class LeaseExpiry:
                 heappush(self._heap, (time_ms, lease_id))
             else:
                 overdue.append(lease_id)
-        for lease_id in overdue:  # in case the turn fails
+        for lease_id in overdue:  # in case the update fails
             heappush(self._heap, (now_ms + _RETRY_MS, lease_id))
         return tuple(overdue)
 
-    def add_to(self, turn: QueueTurn, now: Stamp, batch: SettlementBatch) -> None:
-        turn.expired = self.overdue(now.log_time_ms)
-        self.is_expiring = bool(turn.expired)
+    def add_to(self, update: QueueUpdate, now: Stamp, batch: SettlementBatch) -> None:
+        update.expired = self.overdue(now.log_time_ms)
+        self.is_expiring = bool(update.expired)
         extended_ids = batch.extended[::2]  # The column has pairs of lease id and duration.
-        self._rescheduled = (*turn.expired, *extended_ids)
+        self._rescheduled = (*update.expired, *extended_ids)
 
-    def turn_ended(self) -> None:
+    def update_ended(self) -> None:
         self.is_expiring = False
         for lease_id in dict.fromkeys(self._rescheduled):
             if lease_id in self._leases:

@@ -149,7 +149,7 @@ class QueueLifetime(LeaderPart):
         if self._mark.is_outdated:
             return 0
         if self._queue.leased_records or self._presence.has_consumers:
-            return inf  # Such a use ends with a turn.
+            return inf  # Such a use ends with an update.
         if self.waiting_pulls or self._consumers:
             return 0
         if self._idle_ms is None:

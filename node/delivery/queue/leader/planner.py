@@ -1,9 +1,8 @@
 """Offers the credit of a queue's consumers to its scheduler, and reports the remaining supply.
 
-The scheduler only computes a plan. This module copies it into the turn, the queue's part of the
-next log entry, and acts on what the plan asks for: it fetches offloaded records, starts repairs,
-recalls what is leased ahead, and requests further turns. settle_calls.py describes the flat
-columns of a SettlementBatch.
+The scheduler only computes a plan. This module copies it into the QueueUpdate, and acts on what the
+plan asks for: it fetches offloaded records, starts repairs, recalls what is leased ahead, and
+requests further updates. settle_calls.py describes the flat columns of a SettlementBatch.
 
 *Credit* is how many records a consumer may still be leased, and *supply* is the records that wait
 only for credit. A *hold* stops an added partition until the older ones are consumed. A *miss* is a
@@ -31,11 +30,11 @@ from node.delivery.queue.leader.supply import PRIORITY_WAIT_MS, SupplyReporter
 from node.delivery.queue.scheduling.classification import examines_records
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
-from node.delivery.queue.scheduling.scheduler import TurnPlan
+from node.delivery.queue.scheduling.scheduler import UpdatePlan
 from node.log.partition_growth.order import QueueHold
 from node.log.produce.overflow import Overflow
 from node.partition.commands import ADDRESSED, Append, Stamp
-from node.partition.queues.turn import DUE, QueueTurn
+from node.partition.queues.update import DUE, QueueUpdate
 from node.store.metadata.holding_queues import HOLDING_EXCHANGE
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import Fetcher
@@ -47,14 +46,14 @@ MAXLEN = "maxlen"
 
 _NOT_FOR_ANY_PULL = FEATURES["delay"] | ADDRESSED | GROUPED
 
-_KEPT_S = 0.25  # Fetched records are kept this long, for the turn that follows.
+_KEPT_S = 0.25  # Fetched records are kept this long, for the update that follows.
 
 
 class LeasePlanner(LeaderPart):
-    """Runs the scheduler for turns and Appends, and decides when another run is needed.
+    """Runs the scheduler for updates and Appends, and decides when another run is needed.
 
     Every run begins an entry in the consumer table, which discards the grants of a rejected entry
-    with the same index. Every turn ends with a supply report.
+    with the same index. Every update ends with a supply report.
     """
 
     def __init__(
@@ -75,19 +74,19 @@ class LeasePlanner(LeaderPart):
         self._needed = StoreWait(fetches, self._wake, weakly(self._report_failure))
         self._wanted = StoreWait(fetches, self._wake)
         self._recall_at = 0.0  # the earliest loop time of the next recall from shared sessions
-        self._turn_settings = context.settings()
-        # The end offset and the withdrawals at the latest turn, unless it could requeue records.
+        self._update_settings = context.settings()
+        # The end offset and the withdrawals at the latest update, unless it could requeue records.
         self._planned_at: tuple[int, int] | None = None
 
     @property
     def awaits_credit(self) -> bool:
-        """Whether a turn would be wasted: no consumer has credit, and since the supply was reported
-        records have only been leased and acknowledged."""
+        """Whether an update would be wasted: no consumer has credit, and since the supply was
+        reported records have only been leased and acknowledged."""
         return (
             self._planned_at == (self._store.machine.stable_offset, self._queue.withdrawals)
             and self._supply.current.records > 0
             and not self._consumers.selector
-            and not self._scheduler.targeting.needs_turns
+            and not self._scheduler.targeting.needs_updates
         )
 
     @property
@@ -112,11 +111,11 @@ class LeasePlanner(LeaderPart):
             await self._hold.refresh()
 
     def advance(self, elapsed_ms: int) -> bool:
-        """Requests a turn for isolation, moves, changed settings or a stalled consumer priority.
+        """Requests an update for isolation, moves, changed settings or a stalled consumer priority.
         Returns whether records wait for something that no event announces."""
         is_held = self.update_hold() or self._scheduler.groups.are_held
         is_waiting = self._isolation.is_active or self._scheduler.targeting.moving
-        if is_waiting or self._settings() != self._turn_settings:
+        if is_waiting or self._settings() != self._update_settings:
             self._wake()
         selector = self._consumers.selector
         awaits_priority = selector.priority_min > 0 and self.has_records
@@ -144,7 +143,7 @@ class LeasePlanner(LeaderPart):
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Returns this queue's part of `Append.grants` for the entry at `index`."""
-        # A turn can lease ahead to a pull only if the scheduler knows all Appends in flight.
+        # An update can lease ahead to a pull only if the scheduler knows all Appends in flight.
         if not (self._consumers or self._supply.watchers):
             return []
         self.update_hold()
@@ -183,7 +182,7 @@ class LeasePlanner(LeaderPart):
 
     def add_to(
         self,
-        turn: QueueTurn,
+        update: QueueUpdate,
         now: Stamp,
         settings: QueueSettings,
         batch: SettlementBatch,
@@ -191,16 +190,16 @@ class LeasePlanner(LeaderPart):
         index: int,
         requeues: bool,
     ) -> None:
-        """Adds leases, classifications and removals. `requeues` means that the turn may return
+        """Adds leases, classifications and removals. `requeues` means that the update may return
         records to the queue."""
-        self._turn_settings = settings
+        self._update_settings = settings
         reserves = self._reserves.to_fill()
         self.update_hold()
         selector = self._consumers.begin_entry(index, single_active=settings.single_active_consumer)
         self._consumers.renew_credit(index, batch.renewals)
         returning: Sequence[int] = ()
         if requeues and self._scheduler.groups.are_seen:
-            returning = (*batch.returned[::5], *batch.extended[::2], *turn.expired)  # lease ids
+            returning = (*batch.returned[::5], *batch.extended[::2], *update.expired)  # lease ids
         if self._scheduler.requeue_grace.records:
             self._scheduler.requeue_grace.expire(now.wall_time_ms)
         with self._new_pulls(settings):
@@ -232,7 +231,7 @@ class LeasePlanner(LeaderPart):
         self._report_supply()
         position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
-        _copy_plan(plan, turn, settings)
+        _copy_plan(plan, update, settings)
 
     def _spare_requeued(self, batch: SettlementBatch, settings: QueueSettings, now: Stamp) -> None:
         """Gives requeued records time to be leased again before a full queue evicts them."""
@@ -247,7 +246,7 @@ class LeasePlanner(LeaderPart):
             self._wanted.start(miss)
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
-        """Returns a context in which the turn may lease to the pulls whose sessions it opens. It
+        """Returns a context in which the update may lease to the pulls whose sessions it opens. It
         may not if a policy that tracks sessions must see them open first."""
         if not self._consumers.opening or self._tracks_sessions(settings):
             return nullcontext()
@@ -282,7 +281,7 @@ class LeasePlanner(LeaderPart):
         )
 
     def report_damage(self) -> None:
-        """Detaches the consumers with the error that stopped the latest turn, for when no replica
+        """Detaches the consumers with the error that stopped the latest update, for when no replica
         can repair it. They thus learn why they receive nothing, and attach again."""
         if (damage := self._scheduler.plan.damage) is not None:
             for consumer in self._consumers:
@@ -302,17 +301,17 @@ class LeasePlanner(LeaderPart):
             raise refused_of(self._needed.failure)
 
 
-def _copy_plan(plan: TurnPlan, turn: QueueTurn, settings: QueueSettings) -> None:
-    turn.granted = plan.granted
-    turn.selected = plan.selected
-    turn.ahead = plan.ahead
-    turn.grant_terms = plan.grant_terms
-    turn.sorted = tuple(plan.sorted)
-    turn.dropped = plan.dropped
-    turn.dropped_parts = plan.dropped_parts
-    turn.evicted = plan.evicted
-    turn.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
-    turn.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
+def _copy_plan(plan: UpdatePlan, update: QueueUpdate, settings: QueueSettings) -> None:
+    update.granted = plan.granted
+    update.selected = plan.selected
+    update.ahead = plan.ahead
+    update.grant_terms = plan.grant_terms
+    update.sorted = tuple(plan.sorted)
+    update.dropped = plan.dropped
+    update.dropped_parts = plan.dropped_parts
+    update.evicted = plan.evicted
+    update.dropped_reason = EXPIRED if plan.dropped and settings.gives_up_expired else ""
+    update.evicted_reason = _eviction_reason(settings) if plan.evicted else ""
 
 
 def _eviction_reason(settings: QueueSettings) -> str:
@@ -323,10 +322,10 @@ def _eviction_reason(settings: QueueSettings) -> str:
 
 @dataclass(slots=True, eq=False)
 class StoreWait:
-    """Runs one fetch at a time, and requests a turn after it.
+    """Runs one fetch at a time, and requests an update after it.
 
     `failure` is the miss that the latest fetch could not serve. It is cleared by a successful
-    fetch, and by the owner once a turn no longer needs one.
+    fetch, and by the owner once an update no longer needs one.
     """
 
     tasks: KeyedTasks

@@ -1,11 +1,11 @@
 """Serves one queue subscription on the leader of a partition.
 
-The leader holds only policy. Its decisions become a turn in the next Deliver command, and the state
-machine records those that are still valid. The leader then reads the result back by row id. A new
-leader therefore continues where its predecessor stopped, and a failed grant needs no cleanup.
+The leader holds only policy. Its decisions become an update in the next Deliver command, and the
+state machine records those that are still valid. The leader then reads the result back by row id. A
+new leader therefore continues where its predecessor stopped, and a failed grant needs no cleanup.
 
-    next_turn ──► proposed ──► turn_ended     it was applied
-        └───────────────────► turn_failed    it was empty, or Raft refused it
+    build_update ──► proposed ──► update_ended     it was applied
+        └───────────────────────► update_failed    it was empty, or Raft refused it
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ from node.log.produce.overflow import Overflow
 from node.log.produce.pauses import LaggingQueues
 from node.partition.commands import Append, Stamp
 from node.partition.queues.queue import Queue
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.local import LocalReplica
 from node.v1 import consume_pb2 as pb
 
-_CATCH_UP_TURNS_MAX = 8
+_CATCH_UP_UPDATES_MAX = 8
 
 
 SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
@@ -74,25 +74,25 @@ class DispatcherContext(NamedTuple):
     read_only: Callable[[int], RequestRefused | None]  # by topic number
     interruptions: Interruptions
     timeouts: ConsumerTimeouts
-    on_waiting_rows: Callable[[LocalReplica, Queue], None]  # after a turn that leaves some
+    on_waiting_rows: Callable[[LocalReplica, Queue], None]  # after an update that leaves some
     lagging: LaggingQueues
 
 
-class _TurnScope(Enum):
-    """Which parts of the leader have contributed to a turn, and must learn of its end."""
+class _UpdateScope(Enum):
+    """Which parts of the leader have contributed to an update, and must learn of its end."""
 
-    ACKS = auto()  # The turn only records acknowledgements.
+    ACKS = auto()  # The update only records acknowledgements.
     ALL = auto()
 
 
 @dataclass(eq=False)
 class QueueLeader:
-    """Connects the parts that serve a queue, for one Raft term, and drives their turns.
+    """Connects the parts that serve a queue, for one Raft term, and drives their updates.
 
-    Each part owns its state, adds its own fields to a turn, and is notified when the turn has been
-    applied. At most one turn is in flight.
+    Each part owns its state, adds its own fields to an update, and is notified when the update has
+    been applied. At most one update is in flight.
 
-    `wake` requests a turn, and `wake_later` requests one that may wait briefly for an Append.
+    `wake` requests an update, and `wake_later` requests one that may wait briefly for an Append.
     `defer` requests one for a result that nobody waits for; see `Group.defer`.
     """
 
@@ -112,7 +112,7 @@ class QueueLeader:
         node = self.node
         self.has_ended = False  # Leadership was lost, or the subscription was deleted.
         self._synced_below = queue.next_id  # Rows with lower ids have been processed.
-        self._turn_scope = _TurnScope.ALL  # of the latest turn
+        self._update_scope = _UpdateScope.ALL  # of the latest update
 
         # All other parts use these.
         self.consumers = ConsumerTable(queue)
@@ -152,7 +152,7 @@ class QueueLeader:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue needs no immediate turn, even when a record is appended."""
+        """Whether the queue needs no immediate update, even when a record is appended."""
         rules = self.settings().rules
         return self.is_unused and (rules is None or not rules.is_watched)
 
@@ -178,7 +178,7 @@ class QueueLeader:
         self.sessions.attach(consumer)
 
     def settle(self, request: pb.SettleRequest) -> asyncio.Future[bytes]:
-        """Queues settlements for the next turn. The future has their outcomes once they are
+        """Queues settlements for the next update. The future has their outcomes once they are
         durable."""
         if request.returned:
             self.reserves.make_way_for(request.returned)
@@ -194,8 +194,8 @@ class QueueLeader:
         """Works like `settle` for the acknowledgements of an attached consumer.
 
         They may renew its credit. That credit is spent at once on the consumer's *reserve*, the
-        records that were leased for it in advance, or else on new leases in the same turn. The turn
-        is delayed for as long as the consumer is not expected to wait for it.
+        records that were leased for it in advance, or else on new leases in the same update. The
+        update is delayed for as long as the consumer is not expected to wait for it.
         """
         renews_credit, may_defer = terms
         if renews_credit and self.reserves.acknowledged(consumer, request.settled):
@@ -219,8 +219,8 @@ class QueueLeader:
     def _can_spare_credit(self, consumer: AttachedConsumer, renews_credit: bool) -> bool:
         """Returns whether deferring an acknowledgement cannot delay a delivery.
 
-        The deferred turn renews the credit before this partition's next Append, but not before that
-        of another partition.
+        The deferred update renews the credit before this partition's next Append, but not before
+        that of another partition.
         """
         if self.scheduler.backlog.oversized:
             return False
@@ -255,7 +255,7 @@ class QueueLeader:
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Returns this queue's part of `Append.grants` for the entry at `index`. The records that
-        consumers leave go to registered pulls, in a turn that follows the Append at once."""
+        consumers leave go to registered pulls, in an update that follows the Append at once."""
         grants = self.planner.grant_appended(append, index=index)
         if self.registered_pulls and self.planner.expects_supply(append):
             granted_records = sum(grants[4::5])  # The last of a grant's five numbers is its count.
@@ -273,8 +273,9 @@ class QueueLeader:
                 return
 
     async def catch_up(self) -> None:
-        """Returns when expired and excess records are removed, or after a few turns under load."""
-        for _ in range(_CATCH_UP_TURNS_MAX):
+        """Returns when expired and excess records are removed, or after a few updates under
+        load."""
+        for _ in range(_CATCH_UP_UPDATES_MAX):
             if self.has_ended:
                 return
             self.wake()
@@ -307,8 +308,8 @@ class QueueLeader:
                 self.node.on_dead_letters(self)
 
     def changed(self) -> None:
-        """Catches up after a command that has changed the queue outside a turn, such as a seek. It
-        may have ended sessions and taken records from consumers."""
+        """Catches up after a command that has changed the queue outside an update, such as a seek.
+        It may have ended sessions and taken records from consumers."""
         self.scheduler.reoffer_oversized()
         self.reserves.give_back_all()
         self.sync_from_state()
@@ -351,47 +352,47 @@ class QueueLeader:
             times.append(end_ms - now.log_time_ms)
         return min(times, default=None)
 
-    # --- turns -----------------------------------------------------------------------------------
+    # --- updates ---------------------------------------------------------------------------------
 
-    def next_turn(self, now: Stamp, *, index: int, has_only_acks: bool) -> QueueTurn | None:
-        """Returns the turn for the entry at `index`, or None if there is nothing to record.
+    def build_update(self, now: Stamp, *, index: int, has_only_acks: bool) -> QueueUpdate | None:
+        """Returns the update for the entry at `index`, or None if there is nothing to record.
 
-        The caller must call `turn_ended` or `turn_failed` before it asks for another.
-        `has_only_acks` means that nothing but acknowledgements has requested the turn.
+        The caller must call `update_ended` or `update_failed` before it asks for another.
+        `has_only_acks` means that nothing but acknowledgements has requested the update.
         """
         settings = self.settings()
-        turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
+        update = QueueUpdate(self.queue.number, settings.failed_attempts_max)
         if has_only_acks and self._needs_no_plan(settings):
-            self._turn_scope = _TurnScope.ACKS
-            self._add_acks(turn, now, settings, index)
-            return turn
-        self._turn_scope = _TurnScope.ALL
-        self._add_all_parts(turn, now, settings, index)
-        _clear_unsupported_fields(turn, self.reader.store.machine.machine_version)
-        empty_turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
-        if turn != empty_turn:
-            return turn
-        self.settlements.turn_ended(b"")
-        self.reserves.turn_ended(is_applied=True)
+            self._update_scope = _UpdateScope.ACKS
+            self._add_acks(update, now, settings, index)
+            return update
+        self._update_scope = _UpdateScope.ALL
+        self._add_all_parts(update, now, settings, index)
+        _clear_unsupported_fields(update, self.reader.store.machine.machine_version)
+        empty_update = QueueUpdate(self.queue.number, settings.failed_attempts_max)
+        if update != empty_update:
+            return update
+        self.settlements.update_ended(b"")
+        self.reserves.update_ended(is_applied=True)
         return None
 
     def _add_all_parts(
-        self, turn: QueueTurn, now: Stamp, settings: QueueSettings, index: int
+        self, update: QueueUpdate, now: Stamp, settings: QueueSettings, index: int
     ) -> None:
-        """Fills a turn with settlements, expiries, new leases, sessions and dead letters."""
-        releases = self.reserves.begin_turn(self.sessions.closings.pending)
-        batch = self.settlements.begin_turn(now, settings, releases)
+        """Fills an update with settlements, expiries, new leases, sessions and dead letters."""
+        releases = self.reserves.begin_update(self.sessions.closings.pending)
+        batch = self.settlements.begin_update(now, settings, releases)
         # A reserve may have arrived since these acknowledgements did.
         batch.renewals = [ack for ack in batch.renewals if not self.reserves.renew(*ack)]
-        self.lease_expiry.add_to(turn, now, batch)
-        requeues = bool(batch.requeues or turn.expired or self.sessions.closings.pending)
-        self.planner.add_to(turn, now, settings, batch, index=index, requeues=requeues)
+        self.lease_expiry.add_to(update, now, batch)
+        requeues = bool(batch.requeues or update.expired or self.sessions.closings.pending)
+        self.planner.add_to(update, now, settings, batch, index=index, requeues=requeues)
         if self.scheduler.targeting.is_searching:
             # Searching in every iteration of the event loop would delay all other requests.
             self.wake_later()
-        self.sessions.add_to(turn, batch)
-        self.settlements.add_to(turn, settings, batch, requeues=requeues)
-        self.dead_letters.add_to(turn, settings)
+        self.sessions.add_to(update, batch)
+        self.settlements.add_to(update, settings, batch, requeues=requeues)
+        self.dead_letters.add_to(update, settings)
 
     def _needs_no_plan(self, settings: QueueSettings) -> bool:
         """Returns whether acknowledgements cannot let the scheduler lease anything."""
@@ -399,37 +400,39 @@ class QueueLeader:
             return False
         return self.scheduler.is_caught_up and self.settlements.has_callers
 
-    def _add_acks(self, turn: QueueTurn, now: Stamp, settings: QueueSettings, index: int) -> None:
-        """Fills a turn that only acknowledges, and renews credit for the next Append."""
-        batch = self.settlements.begin_turn(now, settings, None)
+    def _add_acks(
+        self, update: QueueUpdate, now: Stamp, settings: QueueSettings, index: int
+    ) -> None:
+        """Fills an update that only acknowledges, and renews credit for the next Append."""
+        batch = self.settlements.begin_update(now, settings, None)
         self.consumers.selector.begin(index)
         self.consumers.renew_credit(index, batch.renewals)
         lease_ids = batch.settled[::3]
         self.sessions.note_affected(lease_ids)
-        turn.settled = tuple(batch.settled)
+        update.settled = tuple(batch.settled)
 
-    def turn_ended(self, outcomes: bytes) -> None:
-        """Completes the turn, which this replica has applied."""
-        self.settlements.turn_ended(outcomes)
-        if self._turn_scope is _TurnScope.ACKS:
+    def update_ended(self, outcomes: bytes) -> None:
+        """Completes the update, which this replica has applied."""
+        self.settlements.update_ended(outcomes)
+        if self._update_scope is _UpdateScope.ACKS:
             self.sessions.wake_standbys()
             self.sync_from_state()
             self.sessions.review_affected()
             return
-        self.lease_expiry.turn_ended()
-        self.dead_letters.turn_ended()
-        self.sessions.turn_ended()
-        self.scheduler.turn_ended()
+        self.lease_expiry.update_ended()
+        self.dead_letters.update_ended()
+        self.sessions.update_ended()
+        self.scheduler.update_ended()
         self.sync_from_state()
-        self.reserves.turn_ended(is_applied=True)
+        self.reserves.update_ended(is_applied=True)
         self.sessions.review_affected()
 
-    def turn_failed(self, index: int) -> None:
-        """Discards a turn that was not proposed at `index`. The next turn repeats its work."""
+    def update_failed(self, index: int) -> None:
+        """Discards an update that was not proposed at `index`. The next update repeats its work."""
         self.consumers.selector.begin(index)
-        self.settlements.turn_failed()
-        self.reserves.turn_ended(is_applied=False)
-        self.scheduler.turn_ended()
+        self.settlements.update_failed()
+        self.reserves.update_ended(is_applied=False)
+        self.scheduler.update_ended()
         if not self.consumers:  # The queue may become idle before the next tick.
             self.activity.observe()
 
@@ -450,13 +453,13 @@ class QueueLeader:
             consumer.detach(refusal)
 
 
-def _clear_unsupported_fields(turn: QueueTurn, machine_version: int) -> None:
+def _clear_unsupported_fields(update: QueueUpdate, machine_version: int) -> None:
     """Clears what an older state machine would ignore, so that it causes no needless log entry."""
     if machine_version < features.DECLARED_QUEUES:
-        turn.presence = ()
-        turn.had_consumer = False
-        turn.purged_below = 0
+        update.presence = ()
+        update.had_consumer = False
+        update.purged_below = 0
     if machine_version < features.FAILED_ATTEMPTS:
-        turn.keeps_attempts = False
-        turn.reasons = ()
-        turn.retry_rows_max = 0
+        update.keeps_attempts = False
+        update.reasons = ()
+        update.retry_rows_max = 0

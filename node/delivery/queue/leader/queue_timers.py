@@ -17,7 +17,7 @@ class _Alarm(NamedTuple):
 
 
 class QueueTimers:
-    """Has at most one timer for each queue. It may fire early, which costs only an empty turn."""
+    """Has at most one timer for each queue. It may fire early, which costs only an empty update."""
 
     def __init__(self) -> None:
         self._alarms: dict[int, _Alarm] = {}  # by queue number

@@ -92,7 +92,7 @@ class RegisteredPulls(LeaderPart):
             self.withdraw(owner, session_id)
 
     def serve(self, records: int) -> None:
-        """Attaches pulls with credit for this many records, so that the next turn leases them."""
+        """Attaches pulls with credit for this many records, so that the next update leases them."""
         loop = asyncio.get_running_loop()
         while records > 0 and self._registered:
             session_id = next(iter(self._registered))

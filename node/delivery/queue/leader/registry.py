@@ -246,12 +246,12 @@ class DispatcherRegistry:
             self._upgrades.start(local.group_id, self._upgrade, local)
 
     async def _upgrade(self, local: LocalReplica) -> None:
-        # After a failure, the next turn tries again.
+        # After a failure, the next update tries again.
         with suppress(RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown):
             await self._router.ensure_machine_version(local, features.SHARED_EXPIRIES)
 
     def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
-        """Runs one repair at a time for each fault, although every turn reports it again."""
+        """Runs one repair at a time for each fault, although every update reports it again."""
         entry_index = error.index if isinstance(error, CorruptEntry) else 0
         self._repairs.start((local.group_id, entry_index), self._repair, local, error)
 

@@ -45,8 +45,8 @@ class LeaseReserves(LeaderPart):
     def __init__(self, context: QueueContext) -> None:
         super().__init__(context)
         self._reserves: dict[int, Reserve] = {}
-        self._filling: list[Reserve] = []  # those offered to the latest turn
-        self._releasing: list[Reserve] = []  # those that the latest turn releases
+        self._filling: list[Reserve] = []  # those offered to the latest update
+        self._releasing: list[Reserve] = []  # those that the latest update releases
         self._inherited_below = self._queue.next_id  # a lease id
         self._loop = asyncio.get_running_loop()
         self._timer = Timer()
@@ -208,7 +208,7 @@ class LeaseReserves(LeaderPart):
     # --- giving back -----------------------------------------------------------------------------
 
     def give_back(self, session: int) -> None:
-        """Makes the next turn release the session's reserve, if it has one."""
+        """Makes the next update release the session's reserve, if it has one."""
         if (reserve := self._reserves.get(session)) is not None:
             reserve.ahead.stop()
             if reserve.is_in_use and not reserve.is_returning:
@@ -251,10 +251,10 @@ class LeaseReserves(LeaderPart):
         if self._reserves:
             schedule_tick(self._timer, weakly(self._tick))
 
-    # --- turns -----------------------------------------------------------------------------------
+    # --- updates ---------------------------------------------------------------------------------
 
-    def begin_turn(self, closing: Iterable[int]) -> pb.SettleRequest | None:
-        """Returns the releases for this turn, which also ends the `closing` sessions."""
+    def begin_update(self, closing: Iterable[int]) -> pb.SettleRequest | None:
+        """Returns the releases for this update, which also ends the `closing` sessions."""
         self._linger_timer.cancel()
         if not self._reserves:
             return None
@@ -286,7 +286,7 @@ class LeaseReserves(LeaderPart):
         )
 
     def to_fill(self) -> list[tuple[Reserve, AttachedConsumer]]:
-        """Returns the reserves to which this turn may add leases, with their consumers."""
+        """Returns the reserves to which this update may add leases, with their consumers."""
         wanting = []
         for reserve in self._reserves.values():
             if reserve.missing <= 0 or reserve.is_returning:
@@ -313,8 +313,8 @@ class LeaseReserves(LeaderPart):
                 others.append(row_id)
         return others
 
-    def turn_ended(self, *, is_applied: bool) -> None:
-        """Completes a turn. The leases of an applied one must have been collected."""
+    def update_ended(self, *, is_applied: bool) -> None:
+        """Completes an update. The leases of an applied one must have been collected."""
         filled = self._filling
         released = self._releasing if is_applied else []
         self._filling = []

@@ -2,7 +2,7 @@
 
 A session is replicated, and has both an id and a number in its partition. A consumer is this
 leader's connection to the session's client, and is *bound* once it has that number. Sessions are
-opened and closed by turns, the queue's parts of log entries. A session without a timeout belongs to
+opened and closed by queue updates. A session without a timeout belongs to
 a pull. A *shared* session serves several clients of a protocol adapter, and its *presence* states
 how many there are and whether one is exclusive.
 """
@@ -26,7 +26,7 @@ from node.delivery.queue.leader.session_timeouts import SessionTimeouts
 from node.delivery.queue.leader.settle_calls import SettlementBatch
 from node.delivery.queue.scheduling.attached import OPENING, AttachedConsumer
 from node.partition.queues.rows import Lease, SessionPresence
-from node.partition.queues.turn import QueueTurn, SessionOpening
+from node.partition.queues.update import QueueUpdate, SessionOpening
 
 _ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
 _LEASES_SAMPLED = 100
@@ -40,7 +40,7 @@ class QueueSessions(LeaderPart):
     """Keeps the attached consumers consistent with the replicated sessions.
 
     A session has at most one consumer here, and keeps its leases while it has none. A consumer
-    without a session is in every turn until one opens it or finds the partition full. A consumer
+    without a session is in every update until one opens it or finds the partition full. A consumer
     whose session has ended is detached, because it believes that it still holds records.
     """
 
@@ -55,8 +55,8 @@ class QueueSessions(LeaderPart):
         self.closings = SessionClosings(context, timeouts)
         self._lifetime = lifetime
         self._reserves = reserves
-        self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
-        self._opened: dict[str, None] = {}  # ids of the sessions that the latest turn opens
+        self._affected: list[str] = []  # ids of sessions that may lose records in the latest update
+        self._opened: dict[str, None] = {}  # ids of the sessions that the latest update opens
 
     def attach(self, consumer: AttachedConsumer) -> None:
         """Attaches the consumer in place of its session's previous one, or detaches it with a
@@ -129,11 +129,11 @@ class QueueSessions(LeaderPart):
         return self._consumers.choose_active(single_active=self._settings().single_active_consumer)
 
     def may_hold_records(self, session_id: str) -> bool:
-        """Returns whether the session is open, or the turn in flight opens it."""
+        """Returns whether the session is open, or the update in flight opens it."""
         return session_id in self._queue.session_numbers or session_id in self._opened
 
     def wake_standbys(self) -> None:
-        """Requests a turn if the active session is gone, as a pull's is after its last lease."""
+        """Requests an update if the active session is gone, as a pull's is after its last lease."""
         active = self._consumers.active_session_id
         if active and (
             active not in self._queue.session_numbers or self._consumers.is_handing_over
@@ -177,32 +177,32 @@ class QueueSessions(LeaderPart):
         self.detach(consumer)
         consumer.detach(refusal)
 
-    # --- turns -----------------------------------------------------------------------------------
+    # --- updates ---------------------------------------------------------------------------------
 
-    def add_to(self, turn: QueueTurn, batch: SettlementBatch) -> None:
-        """Adds openings, closings and presence to a turn that already has its expired leases."""
+    def add_to(self, update: QueueUpdate, batch: SettlementBatch) -> None:
+        """Adds openings, closings and presence to an update that already has its expired leases."""
         queue = self._queue
         presence = self._consumers.presence
         closing = self.closings.pending
-        self.note_affected((*turn.expired, *batch.leases()))
+        self.note_affected((*update.expired, *batch.leases()))
         if opening := self._consumers.opening:
             for consumer in opening:
                 consumer.begin_opening()
-            turn.opened = tuple(
+            update.opened = tuple(
                 SessionOpening(
                     session.session_id, session.session_timeout_ms, session.consumer_name
                 )
                 for session in (consumer.session for consumer in opening)
             )
-        self._opened = {session.session_id: None for session in turn.opened}
+        self._opened = {session.session_id: None for session in update.opened}
         if closing:
             # The column is flat: each session's number is followed by its SessionEnd.
-            turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
-            turn.is_only_partition = is_only_partition(self._store)
-        if turn.expired:
-            turn.disconnected = self._disconnected(turn.expired)
-        turn.presence = presence.unrecorded()
-        turn.had_consumer = presence.had_consumer and not queue.had_consumer
+            update.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
+            update.is_only_partition = is_only_partition(self._store)
+        if update.expired:
+            update.disconnected = self._disconnected(update.expired)
+        update.presence = presence.unrecorded()
+        update.had_consumer = presence.had_consumer and not queue.had_consumer
 
     def note_affected(self, lease_ids: Iterable[int]) -> None:
         """Finds the sessions for `review_affected`, while the leases that end still exist."""
@@ -225,14 +225,15 @@ class QueueSessions(LeaderPart):
                 disconnected.append(number)
         return tuple(disconnected)
 
-    def turn_ended(self) -> None:
+    def update_ended(self) -> None:
         self._opened = {}
-        self.closings.turn_ended()
+        self.closings.update_ended()
         self.wake_standbys()
         self._consumers.presence.notify_recorded()
 
     def review_affected(self) -> None:
-        """Updates the consumers that the applied turn concerns. Its leases must be synced first."""
+        """Updates the consumers that the applied update concerns. Its leases must be synced
+        first."""
         affected = filter(None, map(self._consumers.get, self._affected))
         for consumer in dict.fromkeys((*affected, *self._consumers.opening)):
             self._review(consumer)
@@ -306,14 +307,14 @@ class QueueSessions(LeaderPart):
 
 
 class SessionEnd(IntEnum):
-    """Specifies why a session ends. The values are those of `QueueTurn.closed`."""
+    """Specifies why a session ends. The values are those of `QueueUpdate.closed`."""
 
     CLOSED = 0  # Its records return to the queue without a failed attempt.
     LOST = 1
 
 
 class SessionClosings(LeaderPart):
-    """Keeps a session `pending`, and so in every turn, until the state machine has removed it."""
+    """Keeps a session `pending`, and so in every update, until the state machine has removed it."""
 
     def __init__(self, context: QueueContext, timeouts: SessionTimeouts) -> None:
         super().__init__(context)
@@ -348,7 +349,7 @@ class SessionClosings(LeaderPart):
         self.pending.setdefault(number, end)
         self._wake()
 
-    def turn_ended(self) -> None:
+    def update_ended(self) -> None:
         sessions = self._queue.sessions
         for number in [number for number in self.pending if number not in sessions]:
             del self.pending[number]

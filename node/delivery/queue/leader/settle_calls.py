@@ -1,4 +1,4 @@
-"""Describes a request to settle records, and the batch of such requests that one turn records.
+"""Describes a request to settle records, and the batch of such requests that one update records.
 
 Settlements travel in *columns*: flat lists of integers, in which each entry takes several values. A
 count of 0 stands for all records that remain in the lease.
@@ -9,7 +9,7 @@ count of 0 stands for all records that remain in the lease.
     extended_ranges  entry of `extended`, first offset, count
 
 `undelivered`, `interrupted` and `reasons` refer to entries of `returned` by their position.
-`given_up` is an ordinary list of objects. A turn is the queue's part of one log entry.
+`given_up` is an ordinary list of objects.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from node.delivery.queue.scheduling.attached import AttachedConsumer
-from node.partition.queues.turn import EXPIRE_NOW, GiveUp
+from node.partition.queues.update import EXPIRE_NOW, GiveUp
 from node.v1 import consume_pb2 as pb
 
 # The number of values in one entry of each column.
@@ -96,7 +96,8 @@ class Reclaim(NamedTuple):
 
 @dataclass(slots=True)
 class SettlementBatch:
-    """Holds the settlement columns of a QueueTurn, and what the scheduler must know about them."""
+    """Holds the settlement columns of a QueueUpdate, and what the scheduler must know about
+    them."""
 
     settled: list[int] = field(default_factory=list)
     returned: list[int] = field(default_factory=list)

@@ -1,6 +1,6 @@
 """Carries the settlements of a queue into the log, and returns their outcomes to the callers.
 
-A turn, the queue's part of one log entry, takes the settlements of many calls. They are kept in
+A QueueUpdate takes the settlements of many calls. They are kept in
 flat columns, which settle_calls.py describes.
 """
 
@@ -19,12 +19,12 @@ from node.delivery.queue.leader.sessions import QueueSessions
 from node.delivery.queue.leader.settle_calls import SettleCall, SettlementBatch
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.commands import Stamp
-from node.partition.queues.turn import EXPIRE_NOW, QueueTurn
+from node.partition.queues.update import EXPIRE_NOW, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1 import consume_pb2 as pb
 
-_SETTLEMENTS_PER_TURN = 10_000  # They take each replica 20 ms to apply.
-_RETRY_ROWS_MAX = 10_000  # see QueueTurn.retry_rows_max
+_SETTLEMENTS_PER_UPDATE = 10_000  # They take each replica 20 ms to apply.
+_RETRY_ROWS_MAX = 10_000  # see QueueUpdate.retry_rows_max
 _JITTER_PERCENT = 20  # Records that failed together are not all retried together.
 _ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
 _COLUMNS = 4  # settled, returned, given up and extended, as in `SettleCall.counts`
@@ -41,9 +41,10 @@ _BUSY_S = 0.05  # a session that acknowledged this recently will probably do so 
 
 
 class QueueSettlements(LeaderPart):
-    """Holds each call until it has a result: first as waiting, then as part of the turn in flight.
+    """Holds each call until it has a result: first as waiting, then as part of the update in
+    flight.
 
-    Calls enter turns in the order of their arrival and are never split. Those of a failed turn
+    Calls enter updates in the order of their arrival and are never split. Those of a failed update
     return to the front of the line.
     """
 
@@ -59,7 +60,7 @@ class QueueSettlements(LeaderPart):
         self._random = random
         self._waiting: list[SettleCall] = []
         self._in_flight: Sequence[SettleCall] = ()
-        self._own_releases = 0  # in the latest turn
+        self._own_releases = 0  # in the latest update
         self._error: Exception | None = None  # set once the leader has ended
 
     @property
@@ -76,10 +77,10 @@ class QueueSettlements(LeaderPart):
             result.set_exception(self._error)
         return result
 
-    def begin_turn(
+    def begin_update(
         self, now: Stamp, settings: QueueSettings, own: pb.SettleRequest | None
     ) -> SettlementBatch:
-        """Takes the calls of the next turn, and redirects settlements whose lease has ended.
+        """Takes the calls of the next update, and redirects settlements whose lease has ended.
 
         `own` has the leader's own settlements. They follow the calls, and have no caller.
         """
@@ -106,10 +107,10 @@ class QueueSettlements(LeaderPart):
         return batch
 
     def _calls_that_fit(self) -> int:
-        """Returns how many waiting calls may share a turn.
+        """Returns how many waiting calls may share an update.
 
-        A turn is applied column by column, so the settlement of a whole lease could overtake an
-        earlier one of some of its records. Such calls go into separate turns.
+        An update is applied column by column, so the settlement of a whole lease could overtake an
+        earlier one of some of its records. Such calls go into separate updates.
         """
         waiting = self._waiting
         if len(waiting) <= 1:
@@ -118,7 +119,7 @@ class QueueSettlements(LeaderPart):
         settlements = 0
         has_whole_leases = any(call.has_whole_leases for call in waiting)
         leases: set[int] = set()
-        while count < len(waiting) and settlements < _SETTLEMENTS_PER_TURN:
+        while count < len(waiting) and settlements < _SETTLEMENTS_PER_UPDATE:
             call = waiting[count]
             if has_whole_leases:
                 named = call.leases()
@@ -141,8 +142,8 @@ class QueueSettlements(LeaderPart):
                     extended[at + 1] = min(lease_ms or left_ms, left_ms)
 
     def _set_due_times(self, batch: SettlementBatch, now: Stamp, settings: QueueSettings) -> None:
-        """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
-        a delay gets the backoff of the subscription."""
+        """Replaces the delays of SettleRequests by the wall times of a QueueUpdate. A failure
+        without a delay gets the backoff of the subscription."""
         returned = batch.returned
         releases_fail = settings.delays_every_retry and settings.count_every_delivery
         # Even then, these entries do not count as failures.
@@ -163,37 +164,43 @@ class QueueSettlements(LeaderPart):
             returned[at + _DELAY_FIELD] = due_at_ms if delay_ms else 0
 
     def add_to(
-        self, turn: QueueTurn, settings: QueueSettings, batch: SettlementBatch, *, requeues: bool
+        self,
+        update: QueueUpdate,
+        settings: QueueSettings,
+        batch: SettlementBatch,
+        *,
+        requeues: bool,
     ) -> None:
-        """Adds the batch, and the rules for retries if the turn may return records to the queue."""
+        """Adds the batch, and the rules for retries if the update may return records to the
+        queue."""
         backlog = self._scheduler.backlog
-        turn.settled = tuple(batch.settled)
-        turn.settles_waiting = bool(batch.late_acks)
-        turn.returned = tuple(batch.returned)
-        turn.given_up = tuple(batch.given_up)
-        turn.extended = tuple(batch.extended)
-        turn.extended_ranges = tuple(batch.extended_ranges)
+        update.settled = tuple(batch.settled)
+        update.settles_waiting = bool(batch.late_acks)
+        update.returned = tuple(batch.returned)
+        update.given_up = tuple(batch.given_up)
+        update.extended = tuple(batch.extended)
+        update.extended_ranges = tuple(batch.extended_ranges)
         if batch.extended:
-            turn.lease_total_ms_max = settings.lease_total_ms_max
+            update.lease_total_ms_max = settings.lease_total_ms_max
         if batch.undelivered:
-            turn.undelivered = tuple(batch.undelivered)
-            turn.purged_below = self.purged_below
-        turn.interrupted = tuple(batch.interrupted)
+            update.undelivered = tuple(batch.undelivered)
+            update.purged_below = self.purged_below
+        update.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
-            turn.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
+            update.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)
         if requeues:
-            turn.counts_every_delivery = settings.count_every_delivery
+            update.counts_every_delivery = settings.count_every_delivery
             if settings.delays_every_retry:
-                turn.expiry_delays_ms = settings.retry_delay_ms, settings.retry_delay_ms_max
-            turn.keeps_attempts = True
-            turn.reasons = tuple(batch.reasons)
+                update.expiry_delays_ms = settings.retry_delay_ms, settings.retry_delay_ms_max
+            update.keeps_attempts = True
+            update.reasons = tuple(batch.reasons)
             # With keys or late acknowledgements, the leader has to know each record's row.
             has_groups = backlog.groups is not None and not backlog.groups.is_unused
             if not (settings.ordered_by_key or settings.accept_late_acks or has_groups):
-                turn.retry_rows_max = _RETRY_ROWS_MAX
+                update.retry_rows_max = _RETRY_ROWS_MAX
                 self._late.reset()
 
-    def turn_ended(self, outcomes: bytes) -> None:
+    def update_ended(self, outcomes: bytes) -> None:
         """Distributes the outcomes, which are ordered by column and then by call.
 
         A call without settlements has none. It only waits for the calls before it.
@@ -212,7 +219,7 @@ class QueueSettlements(LeaderPart):
             if not call.result.done():
                 call.result.set_result(bytes(call.outcomes))
 
-    def turn_failed(self) -> None:
+    def update_failed(self) -> None:
         self._waiting = [*self._in_flight, *self._waiting]
         self._in_flight = ()
 
@@ -227,7 +234,7 @@ class QueueSettlements(LeaderPart):
 
 
 class AckBatcher:
-    """Delays a turn until half of the busy sessions have acknowledged, or for `LINGER_S`.
+    """Delays an update until half of the busy sessions have acknowledged, or for `LINGER_S`.
 
     An entry costs the replicas several times as much CPU as an acknowledgement in it. A single
     consumer, or one that acknowledges while the others are quiet, is never delayed.
@@ -254,6 +261,6 @@ class AckBatcher:
             self.linger.start(LINGER_S, self._wake)
 
     def reset(self) -> None:
-        """Starts a new batch, because a turn has taken the waiting acknowledgements."""
+        """Starts a new batch, because an update has taken the waiting acknowledgements."""
         self._waiting = 0
         self.linger.cancel()

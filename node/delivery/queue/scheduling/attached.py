@@ -40,7 +40,7 @@ class ConsumerPhase(Enum):
     """
 
     NEW = auto()  # The partition has no session for it.
-    OPENING = auto()  # A turn has tried to open its session.
+    OPENING = auto()  # An update has tried to open its session.
     SERVED = auto()  # Its session is open, and has a `number`.
     STANDBY = auto()  # Its session is open, but another is exclusive or the single active one.
     DETACHED = auto()  # `detached` holds the reason. The session may outlive it.
@@ -119,7 +119,7 @@ class AttachedConsumer(ConsumerProfile):
     acknowledgement replaces held records one for one, and therefore needs no report. The records
     of a `reserve` count as held only from the moment at which they are sent.
 
-    `changed` is called when there is something to send, and `wake` to request a turn.
+    `changed` is called when there is something to send, and `wake` to request an update.
     """
 
     def __init__(

@@ -172,7 +172,7 @@ class BacklogIndex:
         return not (is_held_back or self.needs_isolation(row_id, row))
 
     def withhold(self, row_id: int, bits: int) -> None:
-        """Keeps records from being leased in the turn that removes them from their row."""
+        """Keeps records from being leased in the update that removes them from their row."""
         self.ready.withhold(row_id, bits)
         self.suspects.withhold(row_id, bits)
         if self._available is not None:
@@ -191,7 +191,8 @@ class BacklogIndex:
     ) -> bool:
         """Catches up with the rows and the time. Returns whether records may be leased.
 
-        The turn acknowledges the records in `settled`, and may requeue those of `returning` leases.
+        The update acknowledges the records in `settled`, and may requeue those of `returning`
+        leases.
         """
         self.now_ms = now_ms
         self._find_changes()

@@ -19,7 +19,7 @@ from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
-# A turn of a queue reads this much, and finishes the batch that exceeds it.
+# An update of a queue reads this much, and finishes the batch that exceeds it.
 READ_BYTES_MAX = 1 << 20
 _BATCH_COST_BYTES = 4 << 10  # the fixed cost of reading a batch, expressed in bytes
 _KNOWN_MAX = 1_000  # the batches whose decompressed size is remembered

@@ -35,13 +35,13 @@ from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.partition.queues.turn import RecordGroup, Sorting
+from node.partition.queues.update import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import remote_blocks, until_miss
 from node.store.replica.rows import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 
-_SORTINGS_MAX = 16  # in one turn
+_SORTINGS_MAX = 16  # in one update
 _FILTER_CHARACTERS_PER_US = 20
 _HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
@@ -268,7 +268,7 @@ class Classifier:
             return True
         is_grouped = self._groups.detect_in(stored)
         if is_grouped:
-            # Batches with and without keys may alternate, and each change would end a turn.
+            # Batches with and without keys may alternate, and each change would end an update.
             self.require(self._reader.store.machine.stable_offset)
         return is_grouped
 
@@ -352,7 +352,7 @@ class Classifier:
     ) -> Sorting:
         """Classifies due records of a deferred row for one time slice.
 
-        They join none of `leased_rows`, since a range leased in this turn could include them.
+        They join none of `leased_rows`, since a range leased in this update could include them.
         """
         row = self._queue.waiting[row_id]
         has_time = self._reader.budget.time_slice()

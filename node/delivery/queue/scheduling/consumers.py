@@ -18,7 +18,7 @@ class Supply(NamedTuple):
     """Describes the records of a partition that wait only for credit.
 
     `records` counts those of the highest `priority`. It may be too low, but is 0 only if there are
-    none. `is_partial` means that the next turn classifies further records.
+    none. `is_partial` means that the next update classifies further records.
     """
 
     records: int = 0

@@ -26,7 +26,7 @@ from node.delivery.queue.scheduling.timetable import NEVER_MS, Timetable
 from node.partition.offset_bits import offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.partition.queues.turn import ExpiredPart
+from node.partition.queues.update import ExpiredPart
 from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
@@ -166,7 +166,7 @@ class ExpiryPolicy:
         return self._next_expiry_ms(row_id, row) > self._now_ms
 
     def confirm(self, row_id: int, row: Waiting) -> bool:
-        """Returns `is_known`. If that is false, the next turn reads this row first. Raises
+        """Returns `is_known`. If that is false, the next update reads this row first. Raises
         CorruptRow if the row cannot be read."""
         if self.is_known(row_id, row):
             return True

@@ -4,8 +4,8 @@ A suspect must be the only record that its consumer holds in any partition. The 
 asks the serving node to reduce a consumer's window to one record. The node confirms once the
 consumer has drained that far, and keeps the window until the leader ends the isolation.
 
-Only a *pooled* consumer, whose node shares one window among the partitions, can confirm. A *turn*
-is one round of leasing. Records wait in rows; bit `place` is the offset `base_offset + place`.
+Only a *pooled* consumer, whose node shares one window among the partitions, can confirm. Records
+wait in rows; bit `place` is the offset `base_offset + place`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from node.partition.queues.queue import Queue
 PATIENCE_MS = 2_000  # the time that an isolated consumer first gets to take a suspect
 STALL_MS_MAX = 300_000
 _SEARCH_INTERVAL_MS = 250
-# Other records go first in one turn of this many, in case the queue has no other consumer.
+# Other records go first in one update of this many, in case the queue has no other consumer.
 _ORDINARY_EVERY = 8
 _BEFORE_ATTACH = 0  # the time of isolation of a consumer that held a suspect when it attached
 
@@ -52,8 +52,8 @@ class SuspectIsolation:
         self._search_at_ms = 0  # the earliest time to choose further consumers
         self._has_suspects = False
         self._stalled_since_ms = 0  # No suspect has been leased since. 0 if not being timed.
-        self._free: list[AttachedConsumer] = []  # These can take a suspect in this turn.
-        self._turns = 0  # the turns that had both suspects and free consumers
+        self._free: list[AttachedConsumer] = []  # These can take a suspect in this update.
+        self._updates = 0  # the updates that had both suspects and free consumers
         self.waived_below = 0  # Rows with lower ids are leased without isolation.
 
     @property
@@ -71,14 +71,14 @@ class SuspectIsolation:
             self._isolated[consumer] = _BEFORE_ATTACH
             consumer.begin_isolation()
 
-    def begin_turn(self, backlog: BacklogIndex, now_ms: int) -> bool:
+    def begin_update(self, backlog: BacklogIndex, now_ms: int) -> bool:
         """Finds the isolated consumers. Returns whether suspects go before other records."""
         self._free = self._adjust_isolations(now_ms, backlog.suspects.records)
         if not backlog.suspects:
-            self._turns = 0
+            self._updates = 0
         elif self._free:
-            self._turns += 1
-        return self._turns % _ORDINARY_EVERY != 0
+            self._updates += 1
+        return self._updates % _ORDINARY_EVERY != 0
 
     def lease(
         self,
@@ -100,7 +100,7 @@ class SuspectIsolation:
                 if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
                     stored = reader.find(row.base_offset + place)
                     if groups.detect_in(stored):
-                        return  # The queue has message groups, so the next turn waives isolation.
+                        return  # The queue has message groups, so the next update waives isolation.
                     if leases.lease_to(consumer, stored, row_id, row, 1 << place):
                         suspects.take(row_id, 1 << place)
                         self._note_lease(consumer, now_ms)

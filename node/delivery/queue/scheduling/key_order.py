@@ -183,8 +183,8 @@ class KeyOrderPolicy:
     def advance(self, settled: Sequence[int], overdue_from: int | None) -> None:
         """Indexes new leases and rows, and finds new heads.
 
-        `settled` is the column of acknowledgements that precede this turn's leases in its command.
-        From the offset `overdue_from` on, due records may be missing from the index.
+        `settled` is the column of acknowledgements that precede this update's leases in its
+        command. From the offset `overdue_from` on, due records may be missing from the index.
         """
         budget = self._reader.budget
         self._horizon = 0

@@ -28,7 +28,7 @@ from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queues.rows import Waiting, within
-from node.partition.queues.turn import Eviction, GrantsAhead, Selection
+from node.partition.queues.update import Eviction, GrantsAhead, Selection
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.storage.record_index import RecordRow
 
@@ -38,7 +38,7 @@ _CURSOR = 0  # stands in `granted` in place of a waiting row
 
 @dataclass(eq=False)
 class LeaseBuilder:
-    """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
+    """Collects the `granted` and `selected` columns of a QueueUpdate for the entry at `index`.
 
     A lease goes to the selector's current consumer and lies within one stored batch. It has at most
     that consumer's share, by weight, of the `available` records, unless the consumer takes whole
@@ -282,7 +282,7 @@ class PendingAppends:
             appends.pop()
 
     def lease_ahead(self, leases: LeaseBuilder, cursor: int, end: int) -> GrantsAhead | None:
-        """Leases records that will follow the partition's `end` when this turn is applied.
+        """Leases records that will follow the partition's `end` when this update is applied.
 
         Otherwise a loaded queue would always have a backlog, and no Append could carry leases.
         """

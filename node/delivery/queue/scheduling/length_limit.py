@@ -1,7 +1,7 @@
 """Keeps a queue within its maximum length, by evicting or by refusing records.
 
-A queue that drops its head calls `evict` in each turn. One that rejects overflow calls `admit`
-before each Append is proposed. `can_classify` says whether later turns can still sort new records
+A queue that drops its head calls `evict` in each update. One that rejects overflow calls `admit`
+before each Append is proposed. `can_classify` says whether later updates can still sort new records
 into waiting rows, which shows whether they are ready (classification.py).
 """
 
@@ -26,7 +26,7 @@ from node.log.produce.overflow import Overflow, records_in
 from node.partition.commands import Append, Appended, SequenceRules
 from node.partition.offset_bits import lowest
 from node.partition.queues.queue import Queue
-from node.partition.queues.turn import Eviction
+from node.partition.queues.update import Eviction
 from node.store.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.store.replica.store import PartitionStore
 
@@ -141,7 +141,7 @@ class LengthLimit:
         *,
         can_classify: bool,
     ) -> list[Eviction]:
-        """Takes the excess from the head of the queue. The turn already removes `leaving`."""
+        """Takes the excess from the head of the queue. The update already removes `leaving`."""
         excess_records = 0
         excess_bytes = 0
         waiting = self._queue.waiting
@@ -271,7 +271,7 @@ class LengthLimit:
                     yield place
 
     def _confirm_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
-        """Returns whether all counted records are ready. If not, the next turns find out."""
+        """Returns whether all counted records are ready. If not, the next updates find out."""
         if can_classify and not backlog.classifier.confirm_plain_ahead():
             backlog.classifier.require(self._reader.store.machine.stable_offset)
             return False

@@ -4,14 +4,14 @@ cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant
    │                                    key order, size   priority                 ▲
    └───────────────────── plain records, when no row is ready ─────────────────────┘
 
-A *turn* is the queue's part of one log entry. The *cursor* is the first offset that the queue has
-not examined. *Plain* records are leased straight from there. The others are first *classified* into
-waiting rows, from which a later turn leases them. A waiting row holds records that share their
-priority, due time and tenant. Bit n of its `bits` stands for the offset `base_offset + n`.
+The *cursor* is the first offset that the queue has not examined. *Plain* records are leased
+straight from there. The others are first *classified* into waiting rows, from which a later update
+leases them. A waiting row holds records that share their priority, due time and tenant. Bit n of
+its `bits` stands for the offset `base_offset + n`.
 
 Delayed records are *promoted* to ordinary rows when they are due. *Suspects* may have crashed a
 consumer, and are leased alone. *Reserves* receive leases ahead of their consumers' credit. All work
-is done in time slices, and a plan that `is_partial` is continued by the next turn.
+is done in time slices, and a plan that `is_partial` is continued by the next update.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, within
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     Eviction,
     ExpiredPart,
     GrantsAhead,
@@ -71,12 +71,12 @@ _PRIORITIES_WAIT_MS = 1_000
 # With strict priorities, a new leader searches all unclassified records before it delivers one.
 UNCLASSIFIED_RECORDS_MAX = 16_384
 
-_Reserves = deque[tuple[Reserve, AttachedConsumer]]  # those that a turn may still fill
+_Reserves = deque[tuple[Reserve, AttachedConsumer]]  # those that an update may still fill
 
 
 @dataclass(slots=True)
-class TurnPlan:
-    """Holds the scheduler's part of a QueueTurn, and what remains after it."""
+class UpdatePlan:
+    """Holds the scheduler's part of a QueueUpdate, and what remains after it."""
 
     granted: tuple[int, ...] = ()
     grant_terms: tuple[int, ...] = ()
@@ -88,13 +88,13 @@ class TurnPlan:
     evicted: tuple[Eviction, ...] = ()
     late_acks: Mapping[int, int] = field(default_factory=dict)  # bits that leave waiting rows
     leased_rows: dict[int, None] = field(default_factory=dict)
-    granted_before: int = 0  # the selector's count of granted records when the turn began
+    granted_before: int = 0  # the selector's count of granted records when the update began
     capacity: int = 0  # how many more records the queue may have on lease
     plain_records: int = 0  # left at the cursor and in no need of classification
-    is_partial: bool = False  # the next turn may find more records to lease
-    has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
-    damage: StorageError | None = None  # cut the turn short; the other fields are still valid
-    miss: NotCached | None = None  # cut the turn short, until the offloaded records are fetched
+    is_partial: bool = False  # the next update may find more records to lease
+    has_more_work: bool = False  # another update must follow, even if this one proposes nothing
+    damage: StorageError | None = None  # cut the update short; the other fields are still valid
+    miss: NotCached | None = None  # cut the update short, until the offloaded records are fetched
 
     @property
     def removes_records(self) -> bool:
@@ -114,11 +114,11 @@ class _PriorityWait:
 
 
 class LeaseScheduler:
-    """Plans the turns of one queue.
+    """Plans the updates of one queue.
 
-    The leader calls `schedule`, proposes the plan and calls `turn_ended`, whether or not the plan
+    The leader calls `schedule`, proposes the plan and calls `update_ended`, whether or not the plan
     was applied. The scheduler then reads the outcome from the state machine. `supply` describes
-    what further credit could have leased in the last turn. MessageGroups explains `is_owner`.
+    what further credit could have leased in the last update. MessageGroups explains `is_owner`.
 
     The leader fetches a plan's `miss`, and also `wanted`, for which leasing does not wait.
     """
@@ -131,7 +131,7 @@ class LeaseScheduler:
         isolation: SuspectIsolation,
         is_owner: Callable[[int], bool] = lambda _session: True,
     ) -> None:
-        self.plan = TurnPlan()  # of the latest turn
+        self.plan = UpdatePlan()  # of the latest update
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
@@ -161,14 +161,14 @@ class LeaseScheduler:
     def is_caught_up(self) -> bool:
         """Whether applied or proposed entries lease all due records, and isolation is inactive."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
-        if not (self._appends.is_caught_up and is_at_end) or self.targeting.needs_turns:
+        if not (self._appends.is_caught_up and is_at_end) or self.targeting.needs_updates:
             return False
         backlog = self.backlog
         return not (backlog.has_work or backlog.expiry.expired_rows or self.isolation.is_active)
 
     @property
     def has_records(self) -> bool:
-        """Whether a turn with credit might lease something."""
+        """Whether an update with credit might lease something."""
         backlog = self.backlog
         return bool(
             backlog.ready
@@ -211,7 +211,7 @@ class LeaseScheduler:
         is_reclaiming: bool = False,
         returning: Iterable[int] = (),
         reserves: Sequence[tuple[Reserve, AttachedConsumer]] = (),
-    ) -> TurnPlan:
+    ) -> UpdatePlan:
         """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
 
         `late_acks` has the bits that these take from waiting rows. An entry that `is_reclaiming`
@@ -221,7 +221,7 @@ class LeaseScheduler:
         backlog = self._current_backlog(settings)
         targeting = self.targeting
         leases: LeaseBuilder | None = None
-        plan = self._begin_turn(consumers, late_acks or {}, index)
+        plan = self._begin_update(consumers, late_acks or {}, index)
         try:
             is_synced = backlog.sync_from_state(
                 now_ms, settled, can_promote=self._can_promote(), returning=returning
@@ -255,18 +255,18 @@ class LeaseScheduler:
             self._add_leases(leases, settings)
         if targeting.is_in_use:
             has_capacity = plan.damage is None and (leases is None or plan.capacity > 0)
-            targeting.end_turn(is_partial=plan.is_partial, has_capacity=has_capacity)
+            targeting.end_update(is_partial=plan.is_partial, has_capacity=has_capacity)
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
         return plan
 
-    def _begin_turn(
+    def _begin_update(
         self, consumers: ConsumerSelector, late_acks: Mapping[int, int], index: int
-    ) -> TurnPlan:
-        self.targeting.begin_turn()
+    ) -> UpdatePlan:
+        self.targeting.begin_update()
         if self.plan.miss is None:
             self._length.local = None
-        plan = self.plan = TurnPlan(late_acks=late_acks, leased_rows=dict.fromkeys(late_acks))
+        plan = self.plan = UpdatePlan(late_acks=late_acks, leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(self._store.machine.applied_index, index)
         self._appends.is_caught_up = False
         self.backlog.oversized.offer(consumers)
@@ -281,7 +281,7 @@ class LeaseScheduler:
         self, consumers: ConsumerSelector, settings: QueueSettings, index: int
     ) -> LeaseBuilder:
         """Withholds the records of late acknowledgements, runs the selectors' scans, and returns
-        the turn's builder."""
+        the update's builder."""
         for row_id, bits in self.plan.late_acks.items():
             self.backlog.withhold(row_id, bits)
         due_retries = 0 if settings.rules is None else self.backlog.delay.take_newly_due()
@@ -294,16 +294,16 @@ class LeaseScheduler:
         available = machine.stable_offset - queue.cursor + self._appends.records
         if machine.compacted:
             available -= machine.compacted.count(queue.cursor, machine.stable_offset)
-        if self.targeting.needs_turns:
+        if self.targeting.needs_updates:
             available += queue.waiting_records
         else:
             available += self.backlog.ready.records
         leases = self._lease_builder(consumers, index, available)
-        leases.leased_rows = self.plan.leased_rows  # Later steps of the turn read them.
+        leases.leased_rows = self.plan.leased_rows  # Later steps of the update read them.
         return leases
 
     def _review_ttl(self, now_ms: int) -> bool:
-        """Applies a changed TTL. Returns whether that takes this turn, which then leases
+        """Applies a changed TTL. Returns whether that takes this update, which then leases
         nothing."""
         review = self.backlog.ttl_review
         machine = self._store.machine
@@ -312,10 +312,10 @@ class LeaseScheduler:
         if self.backlog.is_indexing_keys or (review.adds_rows and not self._can_promote()):
             return False
         self.plan.has_more_work = True
-        has_turn = review.claim_turn()
-        if has_turn:
+        is_reviewing = review.claim_update()
+        if is_reviewing:
             self.plan.sorted += review.next_sortings(now_ms)
-        return has_turn
+        return is_reviewing
 
     def _find_inherited_groups(self) -> None:
         """Lets the consumers of an earlier leader keep their groups, even if none is waiting."""
@@ -327,7 +327,7 @@ class LeaseScheduler:
             self.wanted = miss
             self.groups.has_unread_leases = not self.groups.are_seen
         except StorageError:
-            pass  # A turn finds the damage when it needs the record.
+            pass  # An update finds the damage when it needs the record.
 
     def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
         """Copies the leases into the plan, and charges their cost to the work budget."""
@@ -347,7 +347,7 @@ class LeaseScheduler:
         read_us = self.sizes.read_bytes // BYTES_PER_US
         self._reader.budget.spend(LEASE_US * leases.count + read_us)
 
-    def turn_ended(self) -> None:
+    def update_ended(self) -> None:
         """Marks the rows that the plan may have changed, so that the backlog reads them again."""
         plan = self.plan
         mark_changed = self.backlog.mark_changed
@@ -391,7 +391,7 @@ class LeaseScheduler:
         grants: list[int] = []
         lowest, highest = priority_range(append.features, append.columns, settings)
         self.recalls.offered(highest)
-        if append.origin or examines_records(settings) or self.targeting.needs_turns:
+        if append.origin or examines_records(settings) or self.targeting.needs_updates:
             self._appends.is_caught_up = False
         else:
             terms = self._terms_of(append, highest, settings) if lowest == highest else None
@@ -473,7 +473,7 @@ class LeaseScheduler:
     def _free_capacity(
         self, leases: LeaseBuilder, settings: QueueSettings, settled: Sequence[int]
     ) -> None:
-        """Lets a queue near its limit lease records in place of those that the turn settles."""
+        """Lets a queue near its limit lease records in place of those that the update settles."""
         queue = self._queue
         leaving = dict[int, int]()
         is_paused = queue.is_backpressured or self.is_held
@@ -489,7 +489,7 @@ class LeaseScheduler:
     def _fill_plan(
         self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings, reserves: _Reserves
     ) -> None:
-        """Plans the steps of a turn, in this order: expired rows, the length limit, ready rows,
+        """Plans the steps of an update, in this order: expired rows, the length limit, ready rows,
         promotions, the records at the cursor, and those of Appends in flight. Suspects come
         before or after the other records."""
         queue = self._queue
@@ -499,7 +499,7 @@ class LeaseScheduler:
         if queue.waiting:
             self._drop_expired(settings)
         # A single active consumer expects its predecessor's records before newer ones.
-        if self.isolation.begin_turn(backlog, now_ms) or settings.single_active_consumer:
+        if self.isolation.begin_update(backlog, now_ms) or settings.single_active_consumer:
             self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)
         is_scanned = self._review_priorities(now_ms, is_used=bool(queue.sessions or leases.is_open))
         may_lease = self._enforce(settings, leases, is_scanned=is_scanned)
@@ -517,7 +517,7 @@ class LeaseScheduler:
         self.isolation.lease(backlog, leases, self._reader, self.groups, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
-        is_drained &= not self.targeting.needs_turns
+        is_drained &= not self.targeting.needs_updates
         is_at_end = position == self._store.machine.next_offset  # No transaction is in the way.
         if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
@@ -537,7 +537,7 @@ class LeaseScheduler:
             classifier.require_all_but_plain()
         if priority := classifier.plain_priority:
             self.recalls.offered(priority)
-            if self.targeting.needs_turns or priority > min(priorities, default=priority):
+            if self.targeting.needs_updates or priority > min(priorities, default=priority):
                 classifier.require(end)
         return is_scanned
 
@@ -571,7 +571,8 @@ class LeaseScheduler:
             )
 
     def _continue_expiry(self) -> None:
-        """Asks for the turn, the fetch or the repair that the search for expired records needs."""
+        """Asks for the update, the fetch or the repair that the search for expired records
+        needs."""
         expiry = self.backlog.expiry
         self.plan.is_partial |= expiry.is_behind
         if expiry.unreadable:
@@ -586,7 +587,7 @@ class LeaseScheduler:
             return True
         backlog = self.backlog
         plan = self.plan
-        is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_turns
+        is_head_needed = leases.is_open or rules.drops_head or self.targeting.needs_updates
         if rules.has_length_limit and self._length.exceeds(backlog, rules, divisor=2):
             self.recalls.request()
         # Most quorum queues never see a priority, and must not wait for a scan of their backlog.
@@ -624,7 +625,7 @@ class LeaseScheduler:
 
     def _measure_in_background(self, rules: QueueRules) -> bool:
         """Continues to measure a deep backlog. Returns whether its size is still unknown, so that
-        this turn delivers without applying the limit in bytes."""
+        this update delivers without applying the limit in bytes."""
         if not self._length.is_measuring(rules):
             return False
         try:
@@ -640,7 +641,8 @@ class LeaseScheduler:
     def _enforce_without_store(
         self, settings: QueueSettings, leases: LeaseBuilder, now_ms: int
     ) -> None:
-        """Uses a turn that a miss has left empty to evict what is certain to exceed the length."""
+        """Uses an update that a miss has left empty to evict what is certain to exceed the
+        length."""
         rules = settings.rules
         backlog = self.backlog
         plan = self.plan
@@ -654,7 +656,7 @@ class LeaseScheduler:
         classifier = backlog.classifier
         length = self._length.local or LengthLimit(queue, self._reader, is_local=True)
         self._length.local = length
-        with suppress(CorruptRow, CorruptEntry):  # An ordinary turn finds any damage again.
+        with suppress(CorruptRow, CorruptEntry):  # An ordinary update finds any damage again.
             if not length.sync_from_state(backlog, rules):
                 plan.has_more_work = True
                 return
@@ -733,7 +735,7 @@ class LeaseScheduler:
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
                 if self.groups.detect_in(stored):
-                    return False  # The next turn keeps track of groups.
+                    return False  # The next update keeps track of groups.
             consumer = leases.consumers.current
             if consumer.session.isolates_last_attempts and self._is_last_attempt(row):
                 # Otherwise a record that crashes its consumer would take others with it.
@@ -836,7 +838,7 @@ class LeaseScheduler:
     def _advance_cursor(self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings) -> int:
         """Leases or classifies the records at the cursor. Returns the offset after the leases.
 
-        The state machine applies classifications before leases, so a turn does only one of them.
+        The state machine applies classifications before leases, so an update does only one of them.
         """
         queue = self._queue
         classifier = self.backlog.classifier
@@ -899,7 +901,7 @@ class LeaseScheduler:
         return self.backlog.is_indexing_keys or self._can_classify()
 
     def _can_sort_rows(self) -> bool:
-        """Returns whether this turn may move waiting records to other rows."""
+        """Returns whether this update may move waiting records to other rows."""
         return not self.backlog.is_indexing_keys and self._can_promote()
 
     def _can_promote(self) -> bool:

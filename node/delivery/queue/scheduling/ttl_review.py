@@ -8,8 +8,8 @@ row with that time. A new leader also merges the rows that differ only in their 
 Before machine version 27, all records of a row expire together. The review then computes every
 expiry again from the stored batches, and moves the records for which it differs.
 
-A turn, which is the queue's part of one log entry, either reviews or leases. The review takes every
-turn while it finds expired records, which must not be delivered. After that, the two alternate.
+A QueueUpdate either reviews or leases. The review takes every
+update while it finds expired records, which must not be delivered. After that, the two alternate.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from node.delivery.queue.scheduling.open_rows import OpenRows
 from node.partition.offset_bits import first_bit, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
-from node.partition.queues.turn import RecordGroup, Sorting
+from node.partition.queues.update import RecordGroup, Sorting
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.fetching import until_miss
 from node.store.replica.rows import row_features
@@ -36,9 +36,9 @@ from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns
 
 _SLACK_MS = 1_000  # for rounding, and for the time that a waiting consumer is granted
-_GROUPS_MAX = 256  # in one turn
-_REVIEW_EVERY = 2  # turns, once the review finds no more expired records
-_ALL_BITS = -1  # includes the records that a turn in flight adds to a row
+_GROUPS_MAX = 256  # in one update
+_REVIEW_EVERY = 2  # updates, once the review finds no more expired records
+_ALL_BITS = -1  # includes the records that an update in flight adds to a row
 
 
 class _Scope(Enum):
@@ -52,7 +52,8 @@ class TtlReview:
     """Reviews the rows of one queue. It is true while it has work.
 
     A row is pending until all of its records have been reviewed. Its Sorting then stays planned
-    until the review's next turn, which makes the row pending again if the Sorting was not applied.
+    until the review's next update, which makes the row pending again if the Sorting was not
+    applied.
 
     The log does not say whether an earlier leader has finished its review. A new one therefore
     reviews the rows that would outlive the TTL of a policy, and those that would expire too soon.
@@ -74,9 +75,9 @@ class TtlReview:
             for row_id, row in queue.waiting.items()
             if self._is_by_policy or row.history.expires_at_ms
         )
-        self._planned: list[tuple[Sorting, _Scope]] = []  # in the review's latest turn
+        self._planned: list[tuple[Sorting, _Scope]] = []  # in the review's latest update
         self._may_find_expired = True
-        self._turns = 0  # of the queue, while the review had work
+        self._updates = 0  # of the queue, while the review had work
         self._inherited_below = queue.next_id  # Rows with lower ids are an earlier leader's.
         # Records below it may be leased with an outdated expiry, also by an earlier leader.
         self._changed_at_offset = queue.cursor if queue.leases else 0
@@ -99,7 +100,8 @@ class TtlReview:
         self._is_by_policy = is_by_policy
 
     def track(self, row_id: int, row: Waiting, now_ms: int) -> None:
-        """Notes a new row, whose records may have been leased or in a turn when the TTL changed."""
+        """Notes a new row, whose records may have been leased or in an update when the TTL
+        changed."""
         was_delivered = row.history.delivery_count > 0
         predates_change = row.base_offset < self._changed_at_offset
         if was_delivered and predates_change and row.history.expires_at_ms:
@@ -109,13 +111,13 @@ class TtlReview:
             self._pending.setdefault(row_id, (_ALL_BITS, _Scope.SHORTEN))
             self._may_find_expired = True
 
-    def claim_turn(self) -> bool:
-        """Counts a turn, and returns whether it goes to the review instead of leasing."""
-        self._turns += 1
-        return self._may_find_expired or self._turns % _REVIEW_EVERY == 0
+    def claim_update(self) -> bool:
+        """Counts an update, and returns whether it goes to the review instead of leasing."""
+        self._updates += 1
+        return self._may_find_expired or self._updates % _REVIEW_EVERY == 0
 
     def next_sortings(self, now_ms: int) -> list[Sorting]:
-        """Reviews the oldest rows for one time slice, and returns the moves for this turn."""
+        """Reviews the oldest rows for one time slice, and returns the moves for this update."""
         has_time = self._reader.budget.time_slice()
         self._retry_unapplied()
         groups: list[RecordGroup] = []
@@ -133,7 +135,7 @@ class TtlReview:
         return [sorting for sorting, _ in self._planned]
 
     def _retry_unapplied(self) -> None:
-        """Makes the rows pending again that a failed turn has left as they were."""
+        """Makes the rows pending again that a failed update has left as they were."""
         for sorting, scope in self._planned:
             row = self._queue.waiting.get(sorting.source)
             if row is not None and any(row.bits & group.bits for group in sorting.groups):

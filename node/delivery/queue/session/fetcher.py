@@ -53,7 +53,7 @@ from node.delivery.queue.session.pull import (
 from node.delivery.queue.session.settlement_plan import RANGES_MAX, SettlementPlan
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.log.read.request import MESSAGE_BYTES_MAX
-from node.partition.queues.turn import SettlementOutcome
+from node.partition.queues.update import SettlementOutcome
 from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire

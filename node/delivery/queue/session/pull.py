@@ -40,7 +40,7 @@ from node.delivery.selectors import check_selector
 from node.log.read.request import accepts_zstd, check_message_bytes, record_skipped
 from node.partition.offset_bits import runs
 from node.partition.queues.lease_deadlines import overdue
-from node.partition.queues.turn import EXPIRE_NOW
+from node.partition.queues.update import EXPIRE_NOW
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, Topic

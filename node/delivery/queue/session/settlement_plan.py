@@ -17,7 +17,7 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.steps import Steps, completed
 from node.delivery.queue.receipts import without_receipts
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
-from node.partition.queues.turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from node.partition.queues.update import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic

@@ -65,7 +65,7 @@ class AvailableRows:
         self._changed(row_id, row, gained)
 
     def take(self, row_id: int, bits: int) -> None:
-        """Removes records that the turn being planned takes from their row."""
+        """Removes records that the update being planned takes from their row."""
         if rest := self.bits.get(row_id, 0) & ~bits:
             self.bits[row_id] = rest
         else:

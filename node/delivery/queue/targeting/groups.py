@@ -26,7 +26,7 @@ from node.delivery.selectors import closes_group
 from node.partition.offset_bits import lowest, offsets_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row, Waiting
-from node.partition.queues.turn import RECLAIM_PREFIX
+from node.partition.queues.update import RECLAIM_PREFIX
 from node.store.storage.record_index import RecordRow
 
 GROUPS_MAX = 100_000
@@ -70,7 +70,7 @@ class _Claim:
 class _BlockedGroups(NamedTuple):
     """Lists groups by the reason for one of their `blocks`. Other blocks belong to a `_Claim`."""
 
-    returning: list[Group]  # The latest turn may return records of the group.
+    returning: list[Group]  # The latest update may return records of the group.
     oversized: list[Group]  # Its next record is too large, until another consumer comes.
     early: list[Group]  # It must wait until the topic's older partitions are finished.
 
@@ -95,7 +95,7 @@ class DivertedRecords:
         self.additions = 0  # the calls of `add`
 
     def row_changed(self, row_id: int, gained: int) -> None:
-        """Shows diverted records again that a rejected turn was to remove."""
+        """Shows diverted records again that a rejected update was to remove."""
         if gained & self.bits.get(row_id, 0):
             for group in self.groups_in[row_id]:
                 if group.shown_to:
@@ -177,7 +177,7 @@ class MessageGroups:
         self._retries: dict[int, _Claim] = {}  # by waiting row that is not due
         self._new_rows = deque(sorted((*self.queue.leases, *self.queue.prepared)))
         self._inherited_below = self.queue.next_id  # Rows with lower ids are older than this index.
-        self._planned: list[Group] = []  # each with a hold for the latest turn
+        self._planned: list[Group] = []  # each with a hold for the latest update
         self._blocked = _BlockedGroups([], [], [])
         self.now_ms = 0
         self._ahead = _AHEAD_MIN
@@ -238,7 +238,7 @@ class MessageGroups:
     def advance(self, returning: Iterable[int]) -> bool:
         """Catches up for one time slice, and returns whether records may be leased.
 
-        The `returning` leases may give records back in this turn, which later ones must not pass.
+        The `returning` leases may give records back in this update, which later ones must not pass.
         """
         queue = self.queue
         budget = self.reader.budget

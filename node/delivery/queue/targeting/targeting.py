@@ -74,11 +74,13 @@ class Targeting:
     def __post_init__(self) -> None:
         self.scans: dict[_ScanKey, SelectorScan] = {}
         self.groups: MessageGroups | None = None
-        self.is_searching = False  # The latest turn ran out of time before it had seen all records.
+        self.is_searching = (
+            False  # The latest update ran out of time before it had seen all records.
+        )
         self._consumers: dict[int, AttachedConsumer] = {}  # by session
         self._scan_of: dict[int, SelectorScan] = {}  # by session
         self._offered: dict[AttachedConsumer, None] = {}
-        self._running: list[SelectorScan] = []  # in this turn
+        self._running: list[SelectorScan] = []  # in this update
         self._steps = 0  # of all scans; it decides which one goes first in the next search
         # The shared sessions whose consumers have yet to move. No group begins while there are any,
         # because the first consumer to move would get them all.
@@ -145,7 +147,7 @@ class Targeting:
         return any(scan.callers for scan in self.scans.values())
 
     @property
-    def needs_turns(self) -> bool:
+    def needs_updates(self) -> bool:
         """Whether any change of the queue may give a particular consumer something to do."""
         return self.is_selecting or (self.groups is not None and bool(self.groups.diverted.bits))
 
@@ -228,9 +230,9 @@ class Targeting:
             self._common.add(row_id, gained)
             self.groups.diverted.row_changed(row_id, gained)
 
-    # --- turns -----------------------------------------------------------------------------------
+    # --- updates ---------------------------------------------------------------------------------
 
-    def begin_turn(self) -> None:
+    def begin_update(self) -> None:
         """Finds the active scans, and discards those that have been idle too long."""
         self.is_searching = False
         if self.moving and self._follow_moves():
@@ -267,7 +269,7 @@ class Targeting:
         end = self._available.end
         start = self._searched_to
         self._searched_to = end
-        # Most scans are at the end, and share the few records that have come since the last turn.
+        # Most scans are at the end, and share the few records that have come since the last update.
         if 0 < end - start <= _SHARED_OFFSETS_MAX and len(self._running) > 1:
             records = records_from(start, self._available, reader)
             for scan in self._running:
@@ -294,7 +296,7 @@ class Targeting:
 
     def lease(self, leases: LeaseBuilder, lease_ready: Callable[[], bool]) -> bool:
         """Serves the consumers by priority and in turns. Returns whether it has diverted records,
-        which their own consumers may take in another turn.
+        which their own consumers may take in another update.
 
         `lease_ready` serves the selector's current consumer in a queue without groups, and returns
         whether it may be called again.
@@ -308,33 +310,33 @@ class Targeting:
         priority_min = selector.priority_min if ready else 0
         # Two orders are merged: this heap of the consumers with lanes of their own, and the
         # selector's rotation of those that take any ready record.
-        turns = [
+        candidates = [
             (-consumer.priority, consumer.rotation.served_at, consumer.number, consumer)
             for consumer in self._candidates()
             if consumer.is_active
             and consumer.records_left > 0
             and consumer.priority >= priority_min
         ]
-        heapify(turns)
+        heapify(candidates)
         serves_others = True
         while leases.capacity > 0 and not leases.is_full:
             other = selector.current if serves_others and ready and selector else None
-            if other is None and not turns:
+            if other is None and not candidates:
                 break
             if not has_time():
                 self.is_searching = True
                 return False
             if other is None or (
-                turns and turns[0][:2] <= (-other.priority, other.rotation.served_at)
+                candidates and candidates[0][:2] <= (-other.priority, other.rotation.served_at)
             ):
-                consumer = heappop(turns)[-1]
+                consumer = heappop(candidates)[-1]
                 if (
                     consumer.is_active
                     and consumer.records_left > 0
                     and self._serve(consumer, leases, shares)
                 ):
                     heappush(
-                        turns,
+                        candidates,
                         (
                             -consumer.priority,
                             consumer.rotation.served_at,
@@ -351,7 +353,7 @@ class Targeting:
                 serves_others = self._serve(other, leases, shares)
         return groups is not None and groups.diverted.additions != diversions
 
-    def end_turn(self, *, is_partial: bool, has_capacity: bool) -> None:
+    def end_update(self, *, is_partial: bool, has_capacity: bool) -> None:
         """Notifies the consumers whether records wait for them. A pull also waits for its scan."""
         offered = dict.fromkeys(
             consumer
@@ -421,9 +423,9 @@ class Targeting:
         row = self._available.rows[row_id]
         stored = self.reader.find(offset)
         if not backlog.expiry.confirm(row_id, row):
-            return False  # The expiry's timers are behind, and ask for another turn.
+            return False  # The expiry's timers are behind, and ask for another update.
         if groups is None and self.keys.detect_in(stored):
-            return False  # The next turn keeps track of groups.
+            return False  # The next update keeps track of groups.
         is_fair = self._lanes(consumer)[0] is self._fair
         in_batch = run_bits(0, stored.next_offset - row.base_offset)
         offered = self._offer(consumer, head, row) & in_batch

@@ -42,7 +42,7 @@ class CapturePulls:
         self._requested: dict[tuple[str, int], _Copy] = {}  # The follower was told to copy these.
         self._copied: dict[tuple[str, int], _Copy] = {}
         self._unreported: set[tuple[str, int]] = set()  # just copied, so not compared next time
-        self._turns = asyncio.Semaphore(_AT_ONCE)
+        self._slots = asyncio.Semaphore(_AT_ONCE)
 
     async def answer(self, pull: pb.Pull) -> pb.Pulled:
         """Raises SourceError."""
@@ -81,7 +81,7 @@ class CapturePulls:
         request = DescribeTopicRequest(
             name=topic.name, topic_id=pull.topic_id, partitions=[pull.partition]
         )
-        async with self._turns:
+        async with self._slots:
             described = (await self._source.call(DESCRIBE_TOPIC, request)).partitions
         info = next((info for info in described if info.partition == pull.partition), None)
         if info is None or info.HasField("error"):
@@ -95,7 +95,7 @@ class CapturePulls:
 
     async def _digest(self, pull: pb.Pull) -> bytes:
         """Returns a value that changes with the records or the state of the source's partition."""
-        async with self._turns:
+        async with self._slots:
             capture = await self._run.capture(self._source, pull.topic_id, pull.partition)
             with suppress(SourceError):
                 await capture.release()

@@ -42,8 +42,8 @@ class Duties:
     def __init__(self, publish_will: PublishWill, close_session: CloseSession) -> None:
         self._publish_will = publish_will
         self._close_session = close_session
-        self._will_turns = asyncio.Semaphore(_AT_ONCE_MAX)
-        self._session_turns = asyncio.Semaphore(_AT_ONCE_MAX)
+        self._will_slots = asyncio.Semaphore(_AT_ONCE_MAX)
+        self._session_slots = asyncio.Semaphore(_AT_ONCE_MAX)
 
     async def publish_will(
         self, key: str, data: bytes, epoch: int, owner: str, *, is_repeat: bool
@@ -52,7 +52,7 @@ class Duties:
 
         async def publish(failures: int) -> None:
             will = DueWill(namespace, client_id, data, epoch, is_repeat or failures > 0, owner)
-            async with self._will_turns:
+            async with self._will_slots:
                 await self._publish_will(will)
 
         await _retry_until_final(publish, "publish the will", key)
@@ -61,7 +61,7 @@ class Duties:
         namespace, _, client_id = key.partition("/")
 
         async def close(_failures: int) -> None:
-            async with self._session_turns:
+            async with self._session_slots:
                 await self._close_session(namespace, client_id, epoch)
 
         await _retry_until_final(close, "close the session", key)

@@ -21,7 +21,7 @@ from node.messaging.mqtt.sessions.names import session_spec
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import QueueSpec
-from node.partition.queues.turn import DISCARDED_UNDELIVERABLE
+from node.partition.queues.update import DISCARDED_UNDELIVERABLE
 from node.store.metadata.routing.filter_index import (
     FILTERS_ATTRIBUTE,
     SHARE_SUBSCRIPTION,

@@ -225,7 +225,7 @@ class SessionContext:
     def __post_init__(self) -> None:
         self._lanes = [asyncio.Semaphore(_REQUESTS_PER_LANE) for _ in range(_LANES)]
 
-    def turn(self, group_id: int) -> asyncio.Semaphore:
+    def call_slots(self, group_id: int) -> asyncio.Semaphore:
         """Returns the semaphore of a session's lane, which each request must hold.
 
         Each request may load an instance, so thousands at once would exhaust the leader's memory

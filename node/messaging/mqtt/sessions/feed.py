@@ -123,7 +123,7 @@ class RecordFeed:
         router = self.context.router
         operation = self.context.calls.fetch
         try:
-            async with self.context.turn(self.group_id):
+            async with self.context.call_slots(self.group_id):
                 if not self._is_open:
                     return
                 self._is_behind = False

@@ -426,7 +426,7 @@ class CatchUp:
         group_id = self.group_id
         while count := self._unplaced:
             try:
-                async with context.turn(group_id):
+                async with context.call_slots(group_id):
                     status = await context.router.ask(
                         group_id, context.calls.describe, Empty(), Deadline(HOLD_S)
                     )

@@ -244,7 +244,7 @@ class PersistentSessions:
     ) -> pb.MqttSessionStatus:
         """Returns the state once no transaction of an earlier connection can change it."""
         while True:
-            async with self._context.turn(group_id):
+            async with self._context.call_slots(group_id):
                 status = await self._router.ask(group_id, self._calls.open, change, deadline)
             if status.state.phase != CONNECTED or not status.state.staged:
                 return status
@@ -273,7 +273,7 @@ class PersistentSessions:
             change = pb.MqttSessionChange(epoch=epoch, abandon=True)
             with ignoring(*_GONE, "READ_ONLY"):
                 group_id = self._group_id(queue)
-                async with self._context.turn(group_id):
+                async with self._context.call_slots(group_id):
                     await self._router.ask(group_id, self._calls.change, change, Deadline(HOLD_S))
 
     async def _try_abandon(self, key: str, epoch: int) -> None:

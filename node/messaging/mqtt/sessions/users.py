@@ -43,7 +43,7 @@ class UserSessions:
 
     def __post_init__(self) -> None:
         self._recording = KeyedTasks(self.tasks, "record session owner")
-        self._turns = asyncio.Semaphore(_RECORDING_MAX)
+        self._slots = asyncio.Semaphore(_RECORDING_MAX)
 
     @property
     def records_owners(self) -> bool:
@@ -101,7 +101,7 @@ class UserSessions:
         return owner == user
 
     async def _try_record(self, queue: NamedQueue, owner: str) -> None:
-        async with self._turns:
+        async with self._slots:
             with suppress(RequestRefused):  # The next connection tries again.
                 await self._record(queue, owner)
 

@@ -181,7 +181,7 @@ class ProgressWriter:
             )
             report.is_urgent = True  # Paused publishers cause no flush that it could share.
         # The lane is a semaphore that limits the concurrent requests of many sessions.
-        lane = self.context.turn(self.group_id)
+        lane = self.context.call_slots(self.group_id)
         while not self.has_ended:
             try:
                 async with lane:

@@ -17,7 +17,7 @@ from node.messaging.queues.transient.settings import QueueSettings
 from node.messaging.queues.transient.storage import MessageStorage
 from node.messaging.queues.transient.wakeup import DROPS_PER_TURN, Wakeup
 from node.partition.accounts.account import Cause
-from node.partition.queues.turn import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
 from quorumq.v1 import queues_pb2 as pb
 
 # A queue neither delivers nor drops ready messages while this many of its dead letters wait.

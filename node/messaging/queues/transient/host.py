@@ -14,7 +14,7 @@ from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.settings import QueueSettings
 from node.messaging.queues.transient.spill import SpillStore
 from node.partition.accounts.account import Cause
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.update import LetterRoute
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 

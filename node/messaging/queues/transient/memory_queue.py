@@ -39,7 +39,7 @@ from node.messaging.queues.transient.settings import QueueSettings
 from node.messaging.queues.transient.storage import MessageStorage
 from node.messaging.queues.transient.wakeup import Wakeup
 from node.partition.accounts.balance import Balance
-from node.partition.queues.turn import FINAL_REASONS, backoff_ms
+from node.partition.queues.update import FINAL_REASONS, backoff_ms
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 

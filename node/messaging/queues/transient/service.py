@@ -39,7 +39,7 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.queues.transient.reaper import TransientReaper
 from node.messaging.queues.transient.spill import SpillStore
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.update import LetterRoute
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject

@@ -6,7 +6,7 @@ from math import inf
 from typing import NamedTuple
 
 from node.messaging.queues.transient.directory import TransientTarget
-from node.partition.queues.turn import LetterRoute
+from node.partition.queues.update import LetterRoute
 from node.store.metadata.topics.subscription_settings import rules_of
 from quorumq.v1 import queues_pb2 as pb
 

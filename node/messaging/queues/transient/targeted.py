@@ -86,7 +86,7 @@ class TargetedConsumers:
         self._by_key = groups_by_key
         self._is_single_active = is_single_active
         self._consumers: dict[PushReceiver, _Consumer] = {}  # oldest first
-        self._turns: list[_Consumer] = []  # by descending priority, and then in turn
+        self._rotation: list[_Consumer] = []  # by descending priority, and then in turn
         self._leaving: _Consumer | None = None  # It had taken over, and still holds messages.
         self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
         # The consumer and the group of each unsettled message.
@@ -106,7 +106,7 @@ class TargetedConsumers:
     def remove(self, receiver: PushReceiver) -> None:
         was_active = self._active() is self._consumers[receiver]
         consumer = self._consumers.pop(receiver)
-        self._turns.remove(consumer)
+        self._rotation.remove(consumer)
         consumer.entries = None
         consumer.runs = set()
         if was_active and consumer.takes_over and consumer.unsettled:
@@ -121,7 +121,7 @@ class TargetedConsumers:
 
     def restart(self) -> None:
         """Makes all consumers begin again, as they must after a purge."""
-        for consumer in self._turns:
+        for consumer in self._rotation:
             consumer.entries = None
 
     @property
@@ -133,7 +133,7 @@ class TargetedConsumers:
         if self.is_out_of_time:
             return None
         active = self._active()
-        for consumer in self._turns:
+        for consumer in self._rotation:
             if not consumer.is_awake or active not in (None, consumer):
                 continue
             if consumer.receiver.room() <= 0:
@@ -143,16 +143,16 @@ class TargetedConsumers:
                 owner = self._owner(consumer, record) if active is None else consumer
                 return owner.receiver, message, record
             elif self.is_out_of_time:  # The others must not wait for the end of its search.
-                self._turns.remove(consumer)
-                self._turns.append(consumer)
+                self._rotation.remove(consumer)
+                self._rotation.append(consumer)
                 return None
-        self._turns.sort(key=lambda one: -one.receiver.priority)
+        self._rotation.sort(key=lambda one: -one.receiver.priority)
         return None
 
     def delivered(self, receiver: PushReceiver, message: HeldMessage, record: Record) -> None:
         """Ends the consumer's turn, and assigns the message's group to it if that is new."""
         consumer = self._consumers[receiver]
-        self._turns.remove(consumer)
+        self._rotation.remove(consumer)
         self._move_to_back(consumer)
         if (key := group_of(record, by_key=self._by_key)) is not None:
             if key not in self._groups:
@@ -197,10 +197,10 @@ class TargetedConsumers:
         key = group_of(record, by_key=self._by_key)
         if key is None or key in self._groups:
             return finder
-        self._work.spend(len(self._turns))
+        self._work.spend(len(self._rotation))
         rivals = (
             consumer
-            for consumer in self._turns
+            for consumer in self._rotation
             if consumer.is_awake
             and (consumer.selector, consumer.receiver.priority)
             == (finder.selector, finder.receiver.priority)
@@ -209,8 +209,8 @@ class TargetedConsumers:
         return min((finder, *rivals), key=lambda consumer: consumer.groups)
 
     def _move_to_back(self, consumer: _Consumer) -> None:
-        self._turns.append(consumer)
-        self._turns.sort(key=lambda one: -one.receiver.priority)
+        self._rotation.append(consumer)
+        self._rotation.sort(key=lambda one: -one.receiver.priority)
 
     def _release_groups(self, is_losing: Callable[[_Consumer], bool]) -> None:
         for key, group in list(self._groups.items()):
@@ -228,7 +228,7 @@ class TargetedConsumers:
 
     def _pushed(self, place: int, entry: ReadyEntry) -> None:
         """Adds a ready message to each consumer's heap, or drops a heap that is mostly stale."""
-        for consumer in self._turns:
+        for consumer in self._rotation:
             entries = consumer.entries
             if entries is None or entry in consumer.runs:
                 continue

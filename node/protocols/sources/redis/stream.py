@@ -1,9 +1,9 @@
 """Brings the copy of one stream up to its source.
 
-Redis has no log of changes, so each turn compares the two. The copy is the only position: a new
+Redis has no log of changes, so each sync compares the two. The copy is the only position: a new
 driver continues from its last id, and verifies the rest.
 
-A *turn* reads a *view*, which is Redis's summary of the stream and its groups, and then copies new
+A sync reads a *view*, which is Redis's summary of the stream and its groups, and then copies new
 entries, deletions and groups, in that order. A *mark* is a hash by which an unchanged part is
 skipped. Each request names the `step` that the copy has reached, which is 0 for a new one, so the
 partition refuses the requests of a driver whose knowledge is stale.
@@ -86,7 +86,7 @@ class _CopiedGroup:
 
 @dataclass(slots=True, eq=False)
 class StreamCopier:
-    """Copies the stream of one key. `SourceWatch` decides when it gets a turn."""
+    """Copies the stream of one key. `SourceWatch` decides when to call `sync`."""
 
     mirror: RedisMirror
     key: bytes
@@ -107,7 +107,7 @@ class StreamCopier:
         return 0 if self.state is None else unpack_id(self.state.head.last_id)
 
     def is_equal(self, view: StreamView, consumers: Sequence[object]) -> bool:
-        """Returns whether a turn is needless. It takes XINFO CONSUMERS of each group."""
+        """Returns whether a sync is needless. It takes XINFO CONSUMERS of each group."""
         return (
             view.entries_mark == self._entries_mark
             and len(view.groups) == len(self._groups)
@@ -118,7 +118,7 @@ class StreamCopier:
         )
 
     def recheck_pending(self) -> None:
-        """Makes the next turn read the pending lists, whose summaries miss a repeated XNACK."""
+        """Makes the next sync read the pending lists, whose summaries miss a repeated XNACK."""
         self._groups = {name: one for name, one in self._groups.items() if not one.group.pending}
 
     def note_lag(self, view: StreamView) -> None:
@@ -127,14 +127,14 @@ class StreamCopier:
         elif len(self.key) > KEY_BYTES_MAX or not self.mirror.run.copy_of(name_of(self.key)):
             self.lag_entries = view.length
 
-    async def take_turn(self) -> float | None:
+    async def sync(self) -> float | None:
         """Copies a page of entries and, after the last, all else. Returns None if the copy has all
-        that the source had before the call, and otherwise the seconds until the next turn.
+        that the source had before the call, and otherwise the seconds until the next sync.
 
         Raises StreamBlocked, RequestRefused and SourceError.
         """
         try:
-            return await self._take_turn()
+            return await self._sync()
         except StaleView:
             self._drop_cached_state()
         except _Diverged as sign:
@@ -161,7 +161,7 @@ class StreamCopier:
         key = replies.shown(self.key)
         logger.warning("mirror %s: key %r: the source %s", name, key, what)
 
-    async def _take_turn(self) -> float | None:
+    async def _sync(self) -> float | None:
         sink = self.mirror.sink
         key = self.key
         name = name_of(key) if len(key) <= KEY_BYTES_MAX else ""

@@ -1,6 +1,6 @@
-"""Finds the streams that differ from their copies, and gives them turns.
+"""Finds the streams that differ from their copies, and synchronizes them.
 
-A *turn* is one call of `StreamCopier.take_turn`, which copies at most a page of entries.
+One call of `StreamCopier.sync` copies at most a page of entries.
 
 A *sweep* lists the keys and checks every stream. None is needed while the server's counters show no
 write. Sweeps of many streams are slowed down, and XREAD finds new entries meanwhile.
@@ -31,8 +31,8 @@ QUIET_S = 3.0  # A promotion ends when the source has not changed for so long.
 _POLL_S = 0.25
 _RETRY_S = 0.5
 _BLOCKED_RETRY_S = 5.0
-_TURNS_AT_ONCE = 32
-_TURN_S = 0.05
+_SYNCS_AT_ONCE = 32
+_SYNC_S = 0.05
 _SCANNED_AT_ONCE = 1_000
 _VIEWS_AT_ONCE = 50
 _READS_AT_ONCE = 500
@@ -59,7 +59,7 @@ class _Behind:
 
     phase: _Phase = _Phase.QUEUED
     due_at: float = 0.0
-    has_had_turn: bool = False
+    was_synced: bool = False
 
 
 @dataclass(slots=True)
@@ -119,7 +119,7 @@ class SourceWatch:
         try:
             async with TaskGroup("redis") as tasks:
                 workers = [
-                    tasks.start(self._run_turns(), name=str(n)) for n in range(_TURNS_AT_ONCE)
+                    tasks.start(self._run_syncs(), name=str(n)) for n in range(_SYNCS_AT_ONCE)
                 ]
                 await (self._finish_promotion() if self._run.is_draining else self._follow())
                 for worker in workers:
@@ -160,8 +160,8 @@ class SourceWatch:
                     stream.recheck_pending()
             await self._sweep()
             await self._note_swept(began_ms)
-            # A stream whose producers outrun the mirror would never end its turns.
-            await wait_at_most(QUIET_S + len(self._behind) * _TURN_S, self._queue.join())
+            # A stream whose producers outrun the mirror would never end its syncs.
+            await wait_at_most(QUIET_S + len(self._behind) * _SYNC_S, self._queue.join())
             if not self._behind and began >= self._changed_at + QUIET_S:
                 self._sum_up_losses()
                 return
@@ -197,7 +197,7 @@ class SourceWatch:
             if behind.phase is _Phase.RESTING and behind.due_at <= self._now():
                 behind.phase = _Phase.QUEUED
                 self._queue.put_nowait(self._streams[key])
-        if not sink.is_listed and all(one.has_had_turn for one in self._behind.values()):
+        if not sink.is_listed and all(one.was_synced for one in self._behind.values()):
             await sink.note_listed()
 
     def _has_unverified(self) -> bool:
@@ -235,7 +235,7 @@ class SourceWatch:
         return self._now()
 
     async def _compare(self, streams: Sequence[StreamCopier]) -> None:
-        """Schedules a turn for each of the streams that is not certainly equal to its copy."""
+        """Schedules a sync for each of the streams that is not certainly equal to its copy."""
         commands = [command for stream in streams for command in replies.view_commands(stream.key)]
         asked_ms = self._now_ms()
         now, *described = await self._link.ask(TIME, *commands)
@@ -271,7 +271,7 @@ class SourceWatch:
                         equal.add(stream)
         for stream in streams:
             if stream not in equal or stream.key in self._behind:
-                self._schedule_turn(stream)
+                self._schedule_sync(stream)
 
     def _note_clock(self, asked_ms: int, source_ms: int) -> None:
         skew_ms = max(asked_ms - source_ms, source_ms - self._now_ms())
@@ -296,12 +296,12 @@ class SourceWatch:
                 continue
             for key, _ in reply:
                 if (stream := self._streams.get(key)) is not None:
-                    self._schedule_turn(stream)
+                    self._schedule_sync(stream)
 
-    # --- turns -----------------------------------------------------------------------------------
+    # --- syncs -----------------------------------------------------------------------------------
 
-    def _schedule_turn(self, stream: StreamCopier) -> None:
-        """Makes sure that the stream gets a turn that begins after this call."""
+    def _schedule_sync(self, stream: StreamCopier) -> None:
+        """Makes sure that the stream gets a sync that begins after this call."""
         key = stream.key
         if self._streams.get(key) is not stream:
             return
@@ -320,8 +320,8 @@ class SourceWatch:
             behind.phase = _Phase.QUEUED
             self._queue.put_nowait(stream)
 
-    async def _run_turns(self) -> None:
-        """Runs the turns of queued streams, and queues each again until it is equal."""
+    async def _run_syncs(self) -> None:
+        """Runs the syncs of queued streams, and queues each again until it is equal."""
         while True:
             stream = await self._queue.get()
             behind = self._behind[stream.key]
@@ -330,7 +330,7 @@ class SourceWatch:
             began_ms = self._now_ms()
             changes = stream.changes
             try:
-                wait_s = await stream.take_turn()
+                wait_s = await stream.sync()
                 part.problem = ""
             except StreamBlocked as blocker:
                 wait_s = _BLOCKED_RETRY_S
@@ -338,12 +338,12 @@ class SourceWatch:
             except RequestRefused as refused:
                 wait_s = _BLOCKED_RETRY_S if refused.reason == "BAD_CONFIG" else _RETRY_S
                 part.problem = refused.error.message
-            behind.has_had_turn = True
+            behind.was_synced = True
             if stream.changes != changes:
                 self._changed_key = stream.key
                 self._changed_at = self._now()
             _update_progress(stream, part)
-            if wait_s is None:  # The copy has all that the source had when the turn began.
+            if wait_s is None:  # The copy has all that the source had when the sync began.
                 part.behind_since_ms = began_ms
                 part.is_copying = False
             if wait_s:

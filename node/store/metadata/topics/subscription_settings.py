@@ -19,7 +19,7 @@ from node.base.filters.selector import SelectorError, compile_selector
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.base.rpc.errors import RequestRefused, check_within, not_enabled
 from node.base.rpc.field_masks import refuse_unknown_fields
-from node.partition.queues.turn import backoff_ms
+from node.partition.queues.update import backoff_ms
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics.delivery_limits import wide_delivery_limit
 from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX

@@ -28,7 +28,7 @@ from node.partition.commands import (
     Stamp,
     Trim,
 )
-from node.partition.queues.turn import QueueTurn
+from node.partition.queues.update import QueueUpdate
 from node.store.replica import codec
 from node.v1 import command_pb2 as pb
 
@@ -168,14 +168,14 @@ def test_a_large_batch_is_not_copied_to_be_applied() -> None:
     assert decoded.batch.obj is entry.encoded
 
 
-def test_a_turn_needs_the_version_that_knows_all_of_it() -> None:
+def test_an_update_needs_the_version_that_knows_all_of_it() -> None:
     """Replicas of older software stop before they would apply it in another way."""
-    for turn, version in (
-        (QueueTurn(7, dropped=(3,)), 2),
-        (QueueTurn(7, dropped=(3,), dropped_reason="expired"), 3),
+    for update, version in (
+        (QueueUpdate(7, dropped=(3,)), 2),
+        (QueueUpdate(7, dropped=(3,), dropped_reason="expired"), 3),
     ):
-        data = codec.encode(Deliver(STAMP, (turn,)))
-        assert codec.decode(data) == Deliver(STAMP, (turn,))
+        data = codec.encode(Deliver(STAMP, (update,)))
+        assert codec.decode(data) == Deliver(STAMP, (update,))
         assert pb.Command.FromString(data).machine_version == version
 
 

@@ -1,4 +1,5 @@
-"""Applies one turn of a queue's leader to the queue. `QueueTurn` describes the fields of a turn.
+"""Applies one update of a queue's leader to the queue. `QueueUpdate` describes the fields of an
+update.
 
     cursor ──► waiting row ──► lease ──► settled      New records may also be leased directly.
                    ▲─────────────┤
@@ -6,7 +7,7 @@
 
 A row names its records by a base offset and *bits*, one for each offset from there on.
 
-The leader plans a turn before earlier entries are applied, so each step checks that its session,
+The leader plans an update before earlier entries are applied, so each step checks that its session,
 row and records still exist, and does nothing otherwise.
 """
 
@@ -24,17 +25,17 @@ from node.partition.queues.lease_outcomes import (
     outcome_of_lost,
     outcome_of_missing,
 )
-from node.partition.queues.old_versions import ALL_TURN_FIELDS_SINCE, without_newer_fields
+from node.partition.queues.old_versions import ALL_UPDATE_FIELDS_SINCE, without_newer_fields
 from node.partition.queues.queue import Queue
 from node.partition.queues.requeuer import Requeuer
 from node.partition.queues.rows import Lease, histories_of, with_expiry, within
 from node.partition.queues.sorting import sort_due_records, sort_new_records
-from node.partition.queues.turn import (
+from node.partition.queues.update import (
     DUE,
     Eviction,
     ExpiredPart,
     GiveUp,
-    QueueTurn,
+    QueueUpdate,
     SettlementOutcome,
 )
 
@@ -45,79 +46,81 @@ _SETTLED = SettlementOutcome.SETTLED
 _ALREADY_SETTLED = SettlementOutcome.ALREADY_SETTLED
 
 
-class TurnApplier:
-    """Holds what is constant during one turn. It has no state that outlives the turn."""
+class UpdateApplier:
+    """Holds what is constant during one update. It has no state that outlives the update."""
 
-    def __init__(self, queue: Queue, turn: QueueTurn, log_time_ms: int, wall_time_ms: int) -> None:
+    def __init__(
+        self, queue: Queue, update: QueueUpdate, log_time_ms: int, wall_time_ms: int
+    ) -> None:
         version = queue.context.machine_version
-        if version < ALL_TURN_FIELDS_SINCE:
-            turn = without_newer_fields(turn, version)
+        if version < ALL_UPDATE_FIELDS_SINCE:
+            update = without_newer_fields(update, version)
         self.evicted_records = 0
         self._queue = queue
-        self._turn = turn
+        self._update = update
         self._log_time_ms = log_time_ms
         self._wall_time_ms = wall_time_ms
         self._machine_version = version
         self._delivered_at_ms = wall_time_ms if version >= features.LEASE_OPTIONS else 0
         self._counts = queue.context.counts
-        self._requeuer = Requeuer(queue, turn, wall_time_ms)
+        self._requeuer = Requeuer(queue, update, wall_time_ms)
 
     def apply(self, next_offset: int) -> bytes:
         """Returns the outcomes that Delivered describes. The order of the steps must not change."""
         queue = self._queue
-        turn = self._turn
+        update = self._update
         queue.has_changed = True
-        for opening in turn.opened:
+        for opening in update.opened:
             queue.open_session(opening)  # The leader notices if it did not fit.
         outcomes = bytearray()
-        for lease_id, first, count in entries_of(turn.settled, width=3):
+        for lease_id, first, count in entries_of(update.settled, width=3):
             outcomes.append(self._acknowledge(lease_id, first, count))
-        if turn.returned:
+        if update.returned:
             outcomes += self._return_all()
-        for give_up in turn.given_up:
+        for give_up in update.given_up:
             outcomes.append(self._give_up(give_up))
-        if turn.extended:
+        if update.extended:
             outcomes += self._deadlines().extend_all()
-        if turn.closed:
-            for session, is_lost in entries_of(turn.closed, width=2):
+        if update.closed:
+            for session, is_lost in entries_of(update.closed, width=2):
                 self._close_session(session, is_lost=bool(is_lost))
-        if turn.expired:
+        if update.expired:
             self._deadlines().expire_all()
-        if turn.dropped:
-            parts = {part.source: part for part in turn.dropped_parts}
-            for row_id in turn.dropped:
+        if update.dropped:
+            parts = {part.source: part for part in update.dropped_parts}
+            for row_id in update.dropped:
                 self._drop_expired(row_id, parts.get(row_id))
-        for sorting in turn.sorted:
+        for sorting in update.sorted:
             if sorting.source:
                 sort_due_records(queue, sorting)
             else:
                 sort_new_records(queue, sorting, next_offset)
-        if turn.dead_lettered_below:
-            queue.confirm_dead_letters(turn, self._wall_time_ms)
-        if turn.letter_route is not None:
-            queue.dead_letters.route = turn.letter_route
-        if turn.letter_series_from:
-            queue.dead_letters.begin_series(turn.letter_series_from)
-        if turn.letter_copies:
-            queue.dead_letters.record_copies(turn.letter_copies_from, turn.letter_copies)
-        if turn.granted or turn.selected or turn.ahead is not None:
+        if update.dead_lettered_below:
+            queue.confirm_dead_letters(update, self._wall_time_ms)
+        if update.letter_route is not None:
+            queue.dead_letters.route = update.letter_route
+        if update.letter_series_from:
+            queue.dead_letters.begin_series(update.letter_series_from)
+        if update.letter_copies:
+            queue.dead_letters.record_copies(update.letter_copies_from, update.letter_copies)
+        if update.granted or update.selected or update.ahead is not None:
             self._grant_leases(next_offset)
-        for eviction in turn.evicted:
+        for eviction in update.evicted:
             self._evict(eviction)
-        if turn.presence or turn.had_consumer:
-            queue.sessions.record_presence(turn.presence, had_consumer=turn.had_consumer)
+        if update.presence or update.had_consumer:
+            queue.sessions.record_presence(update.presence, had_consumer=update.had_consumer)
         return bytes(outcomes)
 
     def _deadlines(self) -> DeadlineApplier:
         return DeadlineApplier(
-            self._queue, self._turn, self._requeuer, self._log_time_ms, self._wall_time_ms
+            self._queue, self._update, self._requeuer, self._log_time_ms, self._wall_time_ms
         )
 
     # --- settling --------------------------------------------------------------------------------
 
     def _acknowledge(self, lease_id: int, first: int, count: int) -> SettlementOutcome:
         """Settles `count` leased records from the offset `first` on, or with 0 the whole lease."""
-        if self._turn.settles_waiting and self._acknowledge_waiting(lease_id, first, count):
+        if self._update.settles_waiting and self._acknowledge_waiting(lease_id, first, count):
             return _SETTLED
         outcome, lease, bits = self._take_from_lease(lease_id, first, count)
         if lease is not None:
@@ -147,25 +150,25 @@ class TurnApplier:
 
     def _return_all(self) -> bytearray:
         """Requeues the records that consumers have released or failed, and returns the outcomes."""
-        turn = self._turn
+        update = self._update
         requeuer = self._requeuer
         outcomes = bytearray()
-        undelivered = set(turn.undelivered)
-        reasons = dict(turn.reasons)
-        interrupted = set(turn.interrupted)
-        returned = entries_of(turn.returned, width=5)
+        undelivered = set(update.undelivered)
+        reasons = dict(update.reasons)
+        interrupted = set(update.interrupted)
+        returned = entries_of(update.returned, width=5)
         for entry, (lease_id, first, count, has_failed, due_at_ms) in enumerate(returned):
             outcome, lease, bits = self._take_from_lease(lease_id, first, count)
             outcomes.append(outcome)
             if lease is None:
                 continue
             is_interrupted_redelivery = entry in interrupted and lease.history.delivery_count > 1
-            if entry in undelivered and lease_id < turn.purged_below:
+            if entry in undelivered and lease_id < update.purged_below:
                 self._queue.settled.add(lease.base_offset, bits)
                 self._queue.count_removed(Cause.PURGE, lease.base_offset, bits, self._wall_time_ms)
             elif entry in undelivered or is_interrupted_redelivery:
                 requeuer.requeue(replace(lease, history=lease.history.undelivered()), bits)
-            elif has_failed or (turn.counts_every_delivery and entry not in interrupted):
+            elif has_failed or (update.counts_every_delivery and entry not in interrupted):
                 if lease.history.was_lost:  # The consumer has processed these records and survived.
                     cleared = replace(lease.history, was_lost=False, is_suspect=False)
                     lease = replace(lease, history=cleared)
@@ -221,11 +224,11 @@ class TurnApplier:
         for lease in self._queue.leases.end_session(number):
             if is_lost:
                 # With deadlines, the consumer's other leases may have expired since it died.
-                alone = self._turn.is_only_partition and held == 1 and not lease.expires_at_ms
+                alone = self._update.is_only_partition and held == 1 and not lease.expires_at_ms
                 self._requeuer.take_from_lost(
                     lease, lease.bits, _CONSUMER_LOST, held, is_alone=alone
                 )
-            elif self._turn.counts_every_delivery:
+            elif self._update.counts_every_delivery:
                 self._requeuer.fail(lease, lease.bits, RELEASED)
             else:
                 self._requeuer.requeue(lease, lease.bits)
@@ -235,7 +238,7 @@ class TurnApplier:
     def _drop_expired(self, row_id: int, part: ExpiredPart | None) -> None:
         """Removes a waiting row whose time to live has passed, or only its expired `part`."""
         queue = self._queue
-        reason = self._turn.dropped_reason
+        reason = self._update.dropped_reason
         row = queue.waiting.get(row_id)
         if row is None or not 0 < row.history.expires_at_ms <= self._wall_time_ms:
             return
@@ -263,22 +266,22 @@ class TurnApplier:
             self._queue.waiting.remove(eviction.source, row, bits)
             self._queue.bypass_group(row, bits)
             cause = Cause.UNSPECIFIED
-            if self._turn.evicted_reason != DUE:
+            if self._update.evicted_reason != DUE:
                 cause = Cause.LENGTH_LIMIT
                 self.evicted_records += bits.bit_count()
                 self._counts.length_limit_dropped_records += bits.bit_count()
-            self._requeuer.discard(row, bits, self._turn.evicted_reason, cause)
+            self._requeuer.discard(row, bits, self._update.evicted_reason, cause)
 
     # --- leasing ---------------------------------------------------------------------------------
 
     def _grant_leases(self, next_offset: int) -> None:
-        """Creates the turn's leases, from the cursor or from waiting rows."""
+        """Creates the update's leases, from the cursor or from waiting rows."""
         queue = self._queue
-        granted = self._turn.granted
-        ahead = self._turn.ahead
+        granted = self._update.granted
+        ahead = self._update.ahead
         if ahead is not None and ahead.next_offset == next_offset:
             granted += ahead.granted
-        histories = histories_of(self._turn.grant_terms) if self._turn.grant_terms else {}
+        histories = histories_of(self._update.grant_terms) if self._update.grant_terms else {}
         for session, lease_ms, source, first, count in entries_of(granted, width=5):
             expires_at_ms = self._log_time_ms + lease_ms if lease_ms else 0
             if not source:
@@ -287,7 +290,7 @@ class TurnApplier:
                     queue.lease_next(session, expires_at_ms, count, self._delivered_at_ms, terms)
             elif (row := queue.waiting.get(source)) is not None:
                 self._lease_waiting(session, expires_at_ms, source, within(row, first, count))
-        for chosen in self._turn.selected:
+        for chosen in self._update.selected:
             expires_at_ms = self._log_time_ms + chosen.lease_ms if chosen.lease_ms else 0
             self._lease_waiting(chosen.session, expires_at_ms, chosen.source, chosen.bits)
 

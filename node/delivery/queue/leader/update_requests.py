@@ -1,10 +1,10 @@
-"""Records which queues of a partition have asked for a turn, and how urgently.
+"""Records which queues of a partition have asked for an update, and how urgently.
 
     pending      The dispatcher proposes a command for the queue as soon as it can.
     lingering    The queue joins the next command, or becomes pending after a short time.
     deferred     The queue lingers until the node has to flush its log for any partition.
 
-Lingering lets a turn share the Raft round of the next Append.
+Lingering lets an update share the Raft round of the next Append.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from node.base.background.timing import Timer
 _LINGER_S = 0.005
 
 
-class TurnRequests:
+class UpdateRequests:
     """Holds queue numbers in the order of their requests. A queue may be pending and lingering."""
 
     def __init__(self) -> None:
         self.pending: OrderedDict[int, None] = OrderedDict()
         self.lingering: dict[int, None] = {}
-        self.acks_only: set[int] = set()  # queues that have asked for nothing but a deferred turn
+        self.acks_only: set[int] = set()  # queues that have asked for nothing but a deferred update
         self.linger_timer = Timer()
 
     def add_pending(self, number: int) -> None:

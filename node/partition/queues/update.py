@@ -1,7 +1,7 @@
-"""Describes what a leader changes in one queue in one turn, as part of a Deliver command.
+"""Describes what a leader changes in one queue, as part of a Deliver command.
 
-A *turn* is one pass of the leader's scheduler. It batches the settlements that have arrived with
-the new leases. turn_applier.py applies it. The fields use these terms:
+Each pass of the leader's scheduler makes a QueueUpdate, which batches the settlements that have
+arrived with the new leases. update_applier.py applies it. The fields use these terms:
 
 - The *cursor* is the offset from which the queue has neither leased nor scheduled any record.
 - A *waiting row* has an id, and holds records below the cursor that await a delivery on equal
@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from node.partition.accounts.account import Cause
 
-# As a `lease_ms` in QueueTurn.extended, from machine version 7 on: the records expire in that turn.
-# An older machine lets them expire a millisecond later.
+# As a `lease_ms` in QueueUpdate.extended, from machine version 7 on: the records expire in that
+# update. An older machine lets them expire a millisecond later.
 EXPIRE_NOW = 1
 LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
 # The `evicted_reason` by which delayed messages leave the queue that holds them for a JMS topic.
@@ -166,9 +166,9 @@ class ExpiredPart:
 
 @dataclass(slots=True)
 class GrantsAhead:
-    """Leases records whose appends were proposed, but not yet applied, when the turn was planned.
-    `granted` is a column as in QueueTurn. If one of the appends stored nothing, the partition does
-    not end at `next_offset`, and all these leases are ignored."""
+    """Leases records whose appends were proposed, but not yet applied, when the update was planned.
+    `granted` is a column as in QueueUpdate. If one of the appends stored nothing, the partition
+    does not end at `next_offset`, and all these leases are ignored."""
 
     next_offset: int
     granted: tuple[int, ...]
@@ -196,10 +196,10 @@ class LetterCopies:
 
 
 @dataclass(slots=True)
-class QueueTurn:
+class QueueUpdate:
     """Lists the changes to one queue, which are applied in the order of the fields.
 
-    A turn may have thousands of entries, so many fields are *columns*: flat tuples with a fixed
+    An update may have thousands of entries, so many fields are *columns*: flat tuples with a fixed
     group of numbers for each entry. For example, `settled=(7, 100, 2, 9, 0, 0)` has two entries of
     the layout (lease id, first, count). Entry number 0 settles the offsets 100 and 101 of lease 7.
     Entry number 1 settles all that lease 9 still holds, as its count is 0. Flags are 0 or 1.

@@ -1,4 +1,4 @@
-"""Tests queues that have applied no turn since a restore, an import or an upgrade."""
+"""Tests queues that have applied no update since a restore, an import or an upgrade."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def with_two_sessions(machine_version: int, records: int = 0) -> Partition:
     p = Partition(10)
     p.apply(SetMachineVersion(p.stamp(), machine_version))
     p.two_sessions()
-    p.turn(granted=(1, 0, 0, 0, records) if records else ())
+    p.update(granted=(1, 0, 0, 0, records) if records else ())
     return p
 
 
