@@ -55,7 +55,7 @@ _RETRY_MS = 5_000
 _ASK_TIMEOUT_S = 5.0
 _CHANGED_PER_TURN = 256
 _ROWS_PER_POLL = 200
-_PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
+_SUBSCRIPTION_PARTITIONS_PER_POLL = 5_000
 
 IN_USE = b""  # the digest of a subscription that has a consumer now
 
@@ -221,7 +221,7 @@ class IdleSubscriptions:
 
     async def _poll_due(self, topic: Topic, clocks: _TopicClocks) -> None:
         due = [clock for clock in clocks.clocks if clock.poll_at_ms <= self._now_ms]
-        size = min(_ROWS_PER_POLL, _PLACES_PER_POLL // topic.partitions)
+        size = min(_ROWS_PER_POLL, _SUBSCRIPTION_PARTITIONS_PER_POLL // topic.partitions)
         for at in range(0, len(due), size):
             try:
                 await self._poll(topic, due[at : at + size])

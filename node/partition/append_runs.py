@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from node.partition.commands import Append, Appended, CommandRefused, ProducerSequence
 
 
-def run_places(dedup_ids: Sequence[bytes]) -> Iterator[range]:
-    """Yields the range of record indexes, called *places*, of each run in the batch."""
+def dedup_ranges(dedup_ids: Sequence[bytes]) -> Iterator[range]:
+    """Yields the range of record indexes of each run in the batch."""
     first = 0
     count = len(dedup_ids)
     for end in range(1, count + 1):
@@ -21,24 +21,24 @@ def run_places(dedup_ids: Sequence[bytes]) -> Iterator[range]:
             first = end
 
 
-def sequence_at(producer: ProducerSequence | None, place: int) -> ProducerSequence | None:
-    """Returns the identity of the part of a batch that begins at `place`."""
+def sequence_at(producer: ProducerSequence | None, index: int) -> ProducerSequence | None:
+    """Returns the identity of the part of a batch that begins at `index`."""
     if producer is None:
         return None
-    sequence = producer.base_sequence + place
+    sequence = producer.base_sequence + index
     return ProducerSequence(producer.producer_id, producer.epoch, sequence, producer.rules)
 
 
 def runs_of(append: Append) -> Iterator[Append]:
     """Yields each run as a command without a body. Only the last has the producer's state."""
-    for places in run_places(append.dedup_ids):
+    for indexes in dedup_ranges(append.dedup_ids):
         yield Append(
             append.stamp,
             b"",
-            len(places),
-            sequence_at(append.producer, places.start),
-            append.producer_state if places.stop == append.record_count else b"",
-            append.dedup_ids[places.start],
+            len(indexes),
+            sequence_at(append.producer, indexes.start),
+            append.producer_state if indexes.stop == append.record_count else b"",
+            append.dedup_ids[indexes.start],
             partition_epoch=append.partition_epoch,
         )
 

@@ -186,12 +186,12 @@ def _assign_runs(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
     runs: list[tuple[int, c.Appended | c.CommandRefused]] = []
     for run in runs_of(append):
         add_answer(runs, run.record_count, _assign_offsets(machine, run))
-    place = 0
+    index = 0
     skipped = 0
     for count, answer in runs:
         if isinstance(answer, c.CommandRefused) or answer.duplicate:
-            skipped |= run_bits(place, count)
-        place += count
+            skipped |= run_bits(index, count)
+        index += count
     if skipped:
         return c.AppendedInPart(runs), skipped
     _, reply = runs[0]  # `add_answer` has merged all runs into one.

@@ -17,10 +17,10 @@ _ROWS = b"groups/rows/"
 _BUCKETS = 256
 _ROWS_PER_RUN = 16  # A large group spans buckets, so that a checkpoint rewrites little of it.
 
-_Place = tuple[str, int]  # a key and a row number
+_RowKey = tuple[str, int]  # a key and a row number
 
 
-class GroupRowTable(BucketTable[_Place, bytes]):
+class GroupRowTable(BucketTable[_RowKey, bytes]):
     """The rows of one partition. Every partition has this table, but only internal ones use it.
 
     Only the coordinator with the latest `epoch` can change rows. `groups` indexes them by key and
@@ -89,13 +89,13 @@ def _encode(message: pb.GroupRows) -> bytes:
     return state.VERSION_BYTE + message.SerializeToString(deterministic=True)
 
 
-def _encode_rows(rows: dict[_Place, bytes]) -> bytes:
+def _encode_rows(rows: dict[_RowKey, bytes]) -> bytes:
     message = pb.GroupRows()
     for (key, number), value in sorted(rows.items()):
         message.rows.add(key=key, number=number, value=value)
     return _encode(message)
 
 
-def _decode_rows(name: bytes, data: bytes) -> dict[_Place, bytes]:
+def _decode_rows(name: bytes, data: bytes) -> dict[_RowKey, bytes]:
     rows = state.SegmentReader(name, data).message(pb.GroupRows).rows
     return {(row.key, row.number): row.value for row in rows}

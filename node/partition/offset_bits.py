@@ -31,13 +31,13 @@ def bytes_of(bits: int) -> bytes:
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
-def bits_at(places: Sequence[int], count: int) -> int:
-    """Returns the bits at distinct `places`, which are below `count`."""
-    if len(places) == count:
+def bits_at(indexes: Sequence[int], count: int) -> int:
+    """Returns the bits at distinct `indexes`, which are below `count`."""
+    if len(indexes) == count:
         return run_bits(0, count)
     digits = bytearray(b"0" * count)  # Setting a bit of an integer would copy it each time.
-    for place in places:
-        digits[count - 1 - place] = _DIGIT_ONE
+    for index in indexes:
+        digits[count - 1 - index] = _DIGIT_ONE
     return int(digits, 2)
 
 

@@ -23,7 +23,7 @@ from node.base.records.ingest import (
     parse,
 )
 from node.base.work.steps import completed
-from node.partition.append_runs import run_places
+from node.partition.append_runs import dedup_ranges
 from node.partition.commands import Append, Reason
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
@@ -47,7 +47,7 @@ def check_batch(data: bytes) -> bool:
     placed: dict[int, pb.Record] = {}
     for share, accepted in zip(shares, accepted_shares, strict=True):
         assert accepted is not None, "a share of a valid batch was refused"
-        placed |= dict(zip(share.places, accepted, strict=True))
+        placed |= dict(zip(share.request_indexes, accepted, strict=True))
     assert placed == dict(enumerate(records))
     return True
 
@@ -90,7 +90,7 @@ def _check_ingest(data: bytes) -> list[pb.Record] | None:
         _check_record(record, append)
     _check_columns(append, records)
     _check_cuts(data, records)
-    parts = completed(batches.divide(data, list(run_places(dedup_ids or [b""] * len(records)))))
+    parts = completed(batches.divide(data, list(dedup_ranges(dedup_ids or [b""] * len(records)))))
     assert [record for part in parts for record in _records(part)] == records
     return records
 

@@ -38,8 +38,8 @@ from node.store.replica.local import LocalReplica
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-# A place is one subscription in one partition. Topics beyond the limit report no subscriptions.
-PLACES_MAX = 50_000
+# Topics beyond the limit report no subscriptions.
+SUBSCRIPTION_PARTITIONS_MAX = 50_000
 _SUM_US = 5  # the estimated work of adding up one subscription, for WorkPace
 _FETCHING_S = 0.5  # A sample waits this long for the remote store in all.
 
@@ -53,7 +53,7 @@ class LeaderSampler:
         self._cluster = cluster
         self._router = instances.router
         self._instances = instances
-        self._places = 0  # sampled so far; see PLACES_MAX
+        self._examined = 0  # sampled so far; see SUBSCRIPTION_PARTITIONS_MAX
         self._pace = WorkPace()
         self._fetch_deadline: Deadline | None = None  # It starts with the first remote fetch.
 
@@ -83,9 +83,9 @@ class LeaderSampler:
     ) -> None:
         """Adds the partitions of a topic that are in memory and led by this node."""
         subscriptions = monitored_subscriptions(self._router.catalog, topic)
-        if self._places + len(leaders) * len(subscriptions) > PLACES_MAX:
+        if self._examined + len(leaders) * len(subscriptions) > SUBSCRIPTION_PARTITIONS_MAX:
             subscriptions = []
-        self._places += len(leaders) * len(subscriptions)
+        self._examined += len(leaders) * len(subscriptions)
         for local in leaders:
             if subscriptions and local.store.remote is not None:
                 await self._fetch_starts(local)

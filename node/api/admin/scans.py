@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.delivery.subscriptions.partition_pages import place_of, place_token
+from node.delivery.subscriptions.partition_pages import decode_page_token, encode_page_token
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.v1 import monitoring_pb2 as own
@@ -66,7 +66,7 @@ async def scan_page(
     It returns their answers, and sets `scanned` and `next_page_token` of the response. A partition
     that does not answer is skipped, and its range carries the error.
     """
-    first, position = place_of(page_token)
+    first, position = decode_page_token(page_token)
     if first >= len(partitions) or position > OFFSET_MAX:
         raise bad_request("page_token", "does not belong to this request")
     request.position = position
@@ -84,7 +84,7 @@ async def scan_page(
         response.scanned.append(scanned)
         if scanned.remaining_records:
             position = scanned.first_offset if is_search else scanned.end_offset
-            response.next_page_token = place_token(index, position)
+            response.next_page_token = encode_page_token(index, position)
             break
         request.position = 0
         request.records_max = max(0, request.records_max - scanned.scanned_records)
@@ -93,6 +93,6 @@ async def scan_page(
         has_budget = request.records_max and request.bytes_max and within.left_s()
         is_full = len(answers) == PARTITIONS_PER_PAGE or (is_search and not request.matches_max)
         if index + 1 < len(partitions) and (is_full or not has_budget):
-            response.next_page_token = place_token(index + 1, 0)
+            response.next_page_token = encode_page_token(index + 1, 0)
             break
     return answers

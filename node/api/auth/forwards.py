@@ -54,7 +54,7 @@ _ENTRIES = "entries"
 _IN_MEMORY = "in memory"
 
 
-class Place(NamedTuple):
+class Endpoint(NamedTuple):
     """Names a topic or queue as it is stored, or an exchange as clients know it."""
 
     namespace: str
@@ -71,42 +71,42 @@ class Place(NamedTuple):
 class Forward(NamedTuple):
     """Describes where a queue sends its dead letters, or an exchange what it cannot route."""
 
-    source: Place
-    target: Place
+    source: Endpoint
+    target: Endpoint
     routing_key: str | None = None  # Without one, messages keep their own.
     subscription: str | None = None
     alias: str = ""  # the key of the source queue
 
 
 class Arrival(NamedTuple):
-    """Names a place that receives messages, and their routing key if they all have the same."""
+    """Names an endpoint that receives messages, and their routing key if they all have the same."""
 
-    place: Place
+    endpoint: Endpoint
     routing_key: str | None = None
 
 
-def topic_place(resource: str) -> Place:
+def topic_endpoint(resource: str) -> Endpoint:
     namespace, _, name = resource.partition("/")
-    return Place(namespace, name)
+    return Endpoint(namespace, name)
 
 
-def exchange_place(resource: str) -> Place:
+def exchange_endpoint(resource: str) -> Endpoint:
     namespace, _, name = resource.partition("/")
-    return Place(namespace, unescape(name) or name, True)
+    return Endpoint(namespace, unescape(name) or name, True)
 
 
 class ForwardIndex:
-    """Maps each place to the forwards that lead to it, and keeps that up to date in short turns.
+    """Maps each endpoint to the forwards that lead to it, and keeps that up to date in short turns.
 
-    A place is *covered* if a deny pattern names it, if it is a copy or has denied sources, or if it
-    was *reached* by a route from a covered one.
+    An endpoint is *covered* if a deny pattern names it, if it is a copy or has denied sources, or
+    if it was *reached* by a route from a covered one.
 
-    Two kinds of work visit covered places. An *update* follows one changed catalog row. A *scan*
-    visits all places of one pattern, or all others, after a new deny entry or policy. Until the
+    Two kinds of work visit covered endpoints. An *update* follows one changed catalog row. A *scan*
+    visits all endpoints of one pattern, or all others, after a new deny entry or policy. Until the
     first scans after a start have ended, the index is incomplete and `is_loading` is true.
 
-    `changes` rises whenever an answer may have changed. `unrecorded` collects the places that may
-    have new denied sources, for the SourceRecorder.
+    `changes` rises whenever an answer may have changed. `unrecorded` collects the endpoints that
+    may have new denied sources, for the SourceRecorder.
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
@@ -123,22 +123,22 @@ class ForwardIndex:
         self._version = -1  # of the catalog at the last `refresh`
         self._patterns: dict[str, None] = {}  # the names and prefixes on which `consume` is denied
         self._prefix_lengths: set[int] = set()  # of the patterns that end in `*`
-        self._reached: set[Place] = set()
-        self._by_source: dict[Place, tuple[Forward, ...]] = {}
-        self._by_target: dict[Place, dict[str | None, dict[Forward, None]]] = {}
-        self._changed: OrderedDict[Place | StoredBinding, None] = OrderedDict()  # pending updates
+        self._reached: set[Endpoint] = set()
+        self._by_source: dict[Endpoint, tuple[Forward, ...]] = {}
+        self._by_target: dict[Endpoint, dict[str | None, dict[Forward, None]]] = {}
+        self._changed: OrderedDict[Endpoint | StoredBinding, None] = OrderedDict()  # to update
         self._update: Steps[None] | None = None  # the update in progress
         self._scans: OrderedDict[str, Steps[None]] = OrderedDict()
         self._first_scans: set[str] = set()
-        self._new_targets: set[Place] = set()  # of the policies that scans are still applying
+        self._new_targets: set[Endpoint] = set()  # of the policies that scans are still applying
         if catalog.has_denies:
             self._start(_ENTRIES, self._scan_entries(), is_first=True)
 
-    def leading_to(self, target: Place) -> Mapping[str | None, Iterable[Forward]]:
+    def leading_to(self, target: Endpoint) -> Mapping[str | None, Iterable[Forward]]:
         """Returns the forwards by their routing keys."""
         return self._by_target.get(target, {})
 
-    def leaving(self, source: Place) -> Iterable[Forward]:
+    def leaving(self, source: Endpoint) -> Iterable[Forward]:
         return self._by_source.get(source, ())
 
     def denied_sources(self, resource: str) -> tuple[str, ...]:
@@ -154,7 +154,7 @@ class ForwardIndex:
         scans = self._first_scans
         return bool(scans) and not scans.isdisjoint((_ENTRIES, _IN_MEMORY, *rules.unreadable))
 
-    def may_lack_sources(self, rules: DenyRules, target: Place) -> bool:
+    def may_lack_sources(self, rules: DenyRules, target: Endpoint) -> bool:
         """Returns whether a new policy forwards to the target, and its scan has not ended."""
         if target not in self._new_targets:
             return False
@@ -179,7 +179,7 @@ class ForwardIndex:
             if row.queue_key:
                 self._changed[destination_of(row)] = None
         elif isinstance(row, StoredExchange):
-            self._changed[Place(row.namespace, row.name, True)] = None
+            self._changed[Endpoint(row.namespace, row.name, True)] = None
         elif isinstance(row, Topic):
             self._note_topics(row, self._catalog.topic(row.number))
         elif isinstance(row, Subscription):
@@ -189,7 +189,7 @@ class ForwardIndex:
                 (row.kind, row.name)
             ):
                 del self.exclusive_sources[row.number]  # The row is being dropped.
-            self._changed[topic_place(row.name)] = None
+            self._changed[topic_endpoint(row.name)] = None
             self._note_topics(self._catalog.topic_by_id(row.topic_id))
         elif isinstance(row, StoredObject) and row.kind == MQTT_INBOUND_KIND:
             self._start(_IN_MEMORY, self._scan_memory())
@@ -245,7 +245,7 @@ class ForwardIndex:
 
     def _note_topics(self, *topics: Topic | None) -> None:
         for topic in filter(None, topics):
-            self._changed[topic_place(topic.name)] = None
+            self._changed[topic_endpoint(topic.name)] = None
 
     def _add_entry(self, row: StoredAcl, *, is_first: bool) -> None:
         if not row.rule.is_deny:
@@ -284,54 +284,56 @@ class ForwardIndex:
             yield _MATCH_US
 
     def _scan_memory(self) -> Steps[None]:
-        """Visits the covered places that no scan of a pattern lists from the shared queues."""
+        """Visits the covered endpoints that no scan of a pattern lists from the shared queues."""
         catalog = self._catalog
-        seen = set[Place]()
+        seen = set[Endpoint]()
         for mapping in self._mappings.all():
             if mapping.row.kind != MQTT_INBOUND_KIND:
                 continue
             if mapping.exchange:
-                yield from self._follow(Place(mapping.namespace, mapping.exchange, True), seen)
+                yield from self._follow(Endpoint(mapping.namespace, mapping.exchange, True), seen)
             elif topic := catalog.topic_by_id(mapping.row.topic_id):
-                yield from self._follow(topic_place(topic.name), seen)
-        for place in self._places_in_memory():
-            if self._is_covered(place):
-                yield from self._follow(place, seen)
+                yield from self._follow(topic_endpoint(topic.name), seen)
+        for endpoint in self._endpoints_in_memory():
+            if self._is_covered(endpoint):
+                yield from self._follow(endpoint, seen)
             yield _MATCH_US
         yield from self._scan_inheriting(seen)
 
-    def _scan_inheriting(self, seen: set[Place]) -> Steps[None]:
+    def _scan_inheriting(self, seen: set[Endpoint]) -> Steps[None]:
         """Visits the shared topics to which no route may lead any more."""
         after = 0
         while numbers := inheriting_numbers(self._catalog, after, _NAMES_PER_LISTING):
             for number in numbers:
                 topic = self._catalog.topic(number)
-                if topic is not None and topic_place(topic.name) not in seen:
-                    yield from self._follow(topic_place(topic.name), seen)
+                if topic is not None and topic_endpoint(topic.name) not in seen:
+                    yield from self._follow(topic_endpoint(topic.name), seen)
                 yield _VISIT_US
             after = numbers[-1]
 
-    def _places_in_memory(self) -> Iterator[Place]:
+    def _endpoints_in_memory(self) -> Iterator[Endpoint]:
         catalog = self._catalog
-        yield from map(topic_place, catalog.sorted_names())
-        yield from (Place(one.namespace, one.name, True) for one in [*catalog.exchanges.values()])
+        yield from map(topic_endpoint, catalog.sorted_names())
+        yield from (
+            Endpoint(one.namespace, one.name, True) for one in [*catalog.exchanges.values()]
+        )
         for namespace in catalog.routing_namespaces():
-            yield from (Place(namespace, name, True) for name in PREDECLARED if name)
+            yield from (Endpoint(namespace, name, True) for name in PREDECLARED if name)
 
     def _scan_pattern(self, pattern: str) -> Steps[None]:
-        seen: set[Place] = set()
+        seen: set[Endpoint] = set()
         if not pattern.endswith("*"):
             for name in stored_names(pattern):
-                yield from self._follow(topic_place(name), seen)
-            yield from self._follow(exchange_place(pattern), seen)
+                yield from self._follow(topic_endpoint(name), seen)
+            yield from self._follow(exchange_endpoint(pattern), seen)
             return
         namespace, _, start = pattern[:-1].partition("/")
         for prefix in dict.fromkeys((pattern[:-1], *key_prefixes(namespace, start))):
             after = ""
             while names := self._shared_names(prefix, after):
-                for place in map(topic_place, names):
-                    if self._is_covered(place):
-                        yield from self._follow(place, seen)
+                for endpoint in map(topic_endpoint, names):
+                    if self._is_covered(endpoint):
+                        yield from self._follow(endpoint, seen)
                     yield _VISIT_US
                 after = names[-1]
             yield _LISTING_US
@@ -339,30 +341,30 @@ class ForwardIndex:
     def _shared_names(self, prefix: str, after: str) -> list[str]:
         return list(islice(self._catalog.shared.queue_keys(prefix, after), _NAMES_PER_LISTING))
 
-    def _follow_change(self, changed: Place | StoredBinding) -> Steps[None]:
-        """Runs one update. It skips the places reached earlier, which get their own updates."""
-        if isinstance(changed, Place):
+    def _follow_change(self, changed: Endpoint | StoredBinding) -> Steps[None]:
+        """Runs one update. It skips the endpoints reached earlier, which get their own updates."""
+        if isinstance(changed, Endpoint):
             if self._is_covered(changed):
                 yield from self._follow(changed, self._reached)
-        elif self._is_covered(Place(changed.namespace, changed.source, True)):
+        elif self._is_covered(Endpoint(changed.namespace, changed.source, True)):
             yield from self._follow(destination_of(changed), self._reached)
             if changed.queue_key and not self._catalog.objects.get((QUEUE_KIND, changed.queue_key)):
                 self._forget(destination_of(changed))
 
-    def _forget(self, queue: Place) -> None:
+    def _forget(self, queue: Endpoint) -> None:
         """Frees the memory of a deleted queue, since clients keep binding new temporary ones."""
         if queue not in self._by_target and not self._catalog.topic_by_name(queue.resource):
             self._reached.discard(queue)
 
-    def _is_covered(self, place: Place) -> bool:
-        if place in self._reached or place in self._by_source:
+    def _is_covered(self, endpoint: Endpoint) -> bool:
+        if endpoint in self._reached or endpoint in self._by_source:
             return True
-        topic = None if place.is_exchange else self._catalog.topic_by_name(place.resource)
+        topic = None if endpoint.is_exchange else self._catalog.topic_by_name(endpoint.resource)
         if topic is not None and former_names(topic.name, topic.former_names):
             return True
-        if not place.is_exchange and self.denied_sources(place.resource):
+        if not endpoint.is_exchange and self.denied_sources(endpoint.resource):
             return True
-        return self._is_denied(place.resource)
+        return self._is_denied(endpoint.resource)
 
     def _is_denied(self, resource: str) -> bool:
         return any(
@@ -371,61 +373,61 @@ class ForwardIndex:
             for pattern in (name, *(name[:length] + "*" for length in self._prefix_lengths))
         )
 
-    def _follow(self, first: Place, seen: set[Place]) -> Steps[None]:
-        """Indexes a place, and those behind it that are not in `seen`."""
+    def _follow(self, first: Endpoint, seen: set[Endpoint]) -> Steps[None]:
+        """Indexes an endpoint, and those behind it that are not in `seen`."""
         pending = [first]
         while pending:
-            place = pending.pop()
-            self.unrecorded[Arrival(place)] = None
-            if not self._is_denied(place.resource):
-                self._reached.add(place)
-            for following in (yield from self._visit(place)):
+            endpoint = pending.pop()
+            self.unrecorded[Arrival(endpoint)] = None
+            if not self._is_denied(endpoint.resource):
+                self._reached.add(endpoint)
+            for following in (yield from self._visit(endpoint)):
                 if following not in seen:
                     seen.add(following)
                     pending.append(following)
                 yield _MATCH_US
             yield _VISIT_US
 
-    def _visit(self, place: Place) -> Steps[Iterable[Place]]:
-        """Renews the forwards of a place, and returns where its messages can go next."""
+    def _visit(self, endpoint: Endpoint) -> Steps[Iterable[Endpoint]]:
+        """Renews the forwards of an endpoint, and returns where its messages can go next."""
         catalog = self._catalog
         forwards = list[Forward]()
-        following = list[Place]()
-        if place.is_exchange:
-            exchange = catalog.exchange(place.namespace, place.name)
+        following = list[Endpoint]()
+        if endpoint.is_exchange:
+            exchange = catalog.exchange(endpoint.namespace, endpoint.name)
             for name in alternates_of(catalog, exchange) if exchange else ():
                 forwards += (
-                    Forward(place, to) for to in self._targets(place.namespace, name, None)
+                    Forward(endpoint, to) for to in self._targets(endpoint.namespace, name, None)
                 )
-            bindings = catalog.bindings_from(place.namespace, place.name)
+            bindings = catalog.bindings_from(endpoint.namespace, endpoint.name)
             following += map(destination_of, bindings.values())
         else:
-            queue = catalog.object_by_name(QUEUE_KIND, place.resource)
+            queue = catalog.object_by_name(QUEUE_KIND, endpoint.resource)
             stored_in = catalog.topic_by_id(queue.topic_id) if queue else None
-            if stored_in is not None and stored_in.name != place.resource:
-                following.append(topic_place(stored_in.name))
+            if stored_in is not None and stored_in.name != endpoint.resource:
+                following.append(topic_endpoint(stored_in.name))
             if queue is not None and not queue.topic_id:
-                forwards += self._exclusive_dead_letters(place, queue)
-            rows = self._queues(place)
+                forwards += self._exclusive_dead_letters(endpoint, queue)
+            rows = self._queues(endpoint)
             for row in rows:
-                forwards += self._dead_letters(place, row)
+                forwards += self._dead_letters(endpoint, row)
                 yield _VISIT_US
-            if rows != self._queues(place):  # This result may replace a newer one.
-                self._changed[place] = None
-        self._store(place, tuple(forwards))
+            if rows != self._queues(endpoint):  # This result may replace a newer one.
+                self._changed[endpoint] = None
+        self._store(endpoint, tuple(forwards))
         return following + [one.target for one in forwards]
 
-    def _queues(self, place: Place) -> list[Subscription]:
-        topic = self._catalog.topic_by_name(place.resource)
+    def _queues(self, endpoint: Endpoint) -> list[Subscription]:
+        topic = self._catalog.topic_by_name(endpoint.resource)
         return [] if topic is None or is_inert(topic) else self._catalog.queues_of(topic.number)
 
-    def _dead_letters(self, source: Place, row: Subscription) -> list[Forward]:
+    def _dead_letters(self, source: Endpoint, row: Subscription) -> list[Forward]:
         settings = settings_with_policies(self._catalog, row)
         targets = []
         key = None
         if settings.dead_letter_topic:
             with ignoring("BAD_NAME"):  # Only a restore can store an unchecked name.
-                targets.append(topic_place(full_name(settings.dead_letter_topic)))
+                targets.append(topic_endpoint(full_name(settings.dead_letter_topic)))
         if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
             key = settings.rules.dead_letter_routing_key
             targets += self._targets(source.namespace, settings.rules.dead_letter_exchange, key)
@@ -439,7 +441,7 @@ class ForwardIndex:
         queue = self._catalog.queue_object_of(row.subscription_id) if targets else None
         return [Forward(source, to, key, row.name, queue.name if queue else "") for to in targets]
 
-    def _exclusive_dead_letters(self, source: Place, row: StoredObject) -> list[Forward]:
+    def _exclusive_dead_letters(self, source: Endpoint, row: StoredObject) -> list[Forward]:
         queue = TransientDirectory(self._catalog).get(row.name)
         if queue is None or not queue.token:  # A restore has stored an invalid definition.
             return []
@@ -450,18 +452,18 @@ class ForwardIndex:
         targets = self._targets(source.namespace, config.dead_letter_exchange, key)
         return [Forward(source, to, key) for to in targets]
 
-    def _targets(self, namespace: str, exchange: str, key: str | None) -> list[Place]:
+    def _targets(self, namespace: str, exchange: str, key: str | None) -> list[Endpoint]:
         """Without a key, the default exchange is skipped, because it would lead to all queues."""
         if len((exchange or key or "").encode()) > NAME_BYTES_MAX:  # Only a restore can store that.
             return []
         if exchange:
-            return [Place(namespace, exchange, True)]
+            return [Endpoint(namespace, exchange, True)]
         if not key:
             return []
         names = resource_of(namespace, key), address_of(self._catalog, namespace, key).topic
-        return [topic_place(name) for name in dict.fromkeys(names) if name]
+        return [topic_endpoint(name) for name in dict.fromkeys(names) if name]
 
-    def _store(self, source: Place, forwards: tuple[Forward, ...]) -> None:
+    def _store(self, source: Endpoint, forwards: tuple[Forward, ...]) -> None:
         if forwards == self._by_source.get(source, ()):
             return
         for forward in dict.fromkeys(self._by_source.pop(source, ())):
@@ -482,10 +484,10 @@ class ForwardIndex:
         if any(self._may_have_readers(forward.target) for forward in forwards):
             self._catalog.access_changes += 1  # Calls that wait are reviewed.
 
-    def _may_have_readers(self, place: Place) -> bool:
-        if place.is_exchange or self._catalog.topic_by_name(place.resource):
+    def _may_have_readers(self, endpoint: Endpoint) -> bool:
+        if endpoint.is_exchange or self._catalog.topic_by_name(endpoint.resource):
             return True
-        return self._catalog.object_by_name(QUEUE_KIND, place.resource) is not None
+        return self._catalog.object_by_name(QUEUE_KIND, endpoint.resource) is not None
 
 
 def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
@@ -499,7 +501,7 @@ def forwards_of(catalog: TopicCatalog) -> ForwardIndex:
     return index
 
 
-def destination_of(binding: StoredBinding) -> Place:
+def destination_of(binding: StoredBinding) -> Endpoint:
     if binding.queue_key:
-        return topic_place(binding.queue_key)
-    return Place(binding.namespace, binding.destination, True)
+        return topic_endpoint(binding.queue_key)
+    return Endpoint(binding.namespace, binding.destination, True)

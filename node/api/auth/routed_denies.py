@@ -6,8 +6,8 @@ destinations instead. The search goes backwards from the resource being read. Ro
 exist are covered by the *denied sources* that source_recorder.py has stored in the topics.
 
 An *inbound* mapping passes MQTT messages to a topic or exchange, and an *outbound* mapping
-publishes records to MQTT. A *place* is a topic, a queue or an exchange. A *forward* is a route that
-is not a binding, such as that of a queue's dead letters or to an alternate exchange (forwards.py).
+publishes records to MQTT. A *forward* is a route that is not a binding, such as that of a queue's
+dead letters or to an alternate exchange (forwards.py).
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import NamedTuple
 from node.api.auth.deny_rules import FORWARDING_BINDINGS_MAX, DenyRules
 from node.api.auth.forwards import (
     Arrival,
+    Endpoint,
     Forward,
-    Place,
     destination_of,
-    exchange_place,
+    exchange_endpoint,
     forwards_of,
-    topic_place,
+    topic_endpoint,
 )
 from node.api.auth.permissions import Action, Channel, Permission
 from node.base.filters.topic_filters import overlaps
@@ -53,9 +53,9 @@ class _Inbound(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """Names a place that feeds the resource, and the route by which its messages leave it."""
+    """Names an endpoint that feeds the resource, and the route by which its messages leave it."""
 
-    place: Place
+    endpoint: Endpoint
     route: StoredBinding | Forward | None = None
     # Whether the messages are read through MQTT. Those that came from MQTT then have their original
     # MQTT topic, so a deny entry on it applies directly and need not be followed.
@@ -71,7 +71,7 @@ class RoutedDenies:
         self._version: object = None  # the state of the catalog for which both caches are valid
         self._results: dict[tuple[DenyRules, str, bool], bool] = {}  # by the arguments of `reach`
         # The results of `_inbound`, by rules and namespace.
-        self._denied: dict[tuple[DenyRules, str], dict[Place, list[_Inbound]]] = {}
+        self._denied: dict[tuple[DenyRules, str], dict[Endpoint, list[_Inbound]]] = {}
 
     def reach(self, rules: DenyRules, resource: str, *, is_outbound: bool = False) -> bool:
         """Returns whether a route brings the resource messages that the entries withhold."""
@@ -104,30 +104,33 @@ class RoutedDenies:
             if former and overlaps(former, channel.name) and rules.refuses_source(source):
                 yield former
 
-    def denied_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
-        """Returns the resources of the entries that reach the place, and those that did before."""
+    def denied_sources(self, rules: DenyRules, endpoint: Endpoint) -> Steps[set[str]]:
+        """Returns the resources of the entries that reach the endpoint, and those that did
+        before."""
         self._drop_stale_results()
         found = set[str]()
         cost_us = 0
-        for step, sources in self._upstream(rules, [_Step(place)]):
+        for step, sources in self._upstream(rules, [_Step(endpoint)]):
             found.update(sources, rules.sources_of(_reading(step)))
             cost_us += _STEP_US
         yield cost_us
         return found
 
-    def inherited_sources(self, rules: DenyRules, place: Place) -> Steps[set[str]]:
-        """Returns the denied sources to record. The entries on the place itself apply anyway."""
-        direct_sources = set(rules.sources_of(Permission(Action.CONSUME, place.resource)))
-        all_sources = yield from self.denied_sources(rules, place)
+    def inherited_sources(self, rules: DenyRules, endpoint: Endpoint) -> Steps[set[str]]:
+        """Returns the denied sources to record. The entries on the endpoint itself apply anyway."""
+        direct_sources = set(rules.sources_of(Permission(Action.CONSUME, endpoint.resource)))
+        all_sources = yield from self.denied_sources(rules, endpoint)
         return all_sources - direct_sources
 
     def following(self, arrival: Arrival) -> Steps[list[Arrival]]:
         """Returns where messages can go next."""
-        place, key = arrival
-        forwards = forwards_of(self._catalog).leaving(place)
+        endpoint, key = arrival
+        forwards = forwards_of(self._catalog).leaving(endpoint)
         found = [Arrival(one.target, one.routing_key) for one in forwards]
-        if place.is_exchange:
-            for binding in list(self._catalog.bindings_from(place.namespace, place.name).values()):
+        if endpoint.is_exchange:
+            for binding in list(
+                self._catalog.bindings_from(endpoint.namespace, endpoint.name).values()
+            ):
                 if not (key and self._is_keyed(binding)) or _may_match(binding, key):
                     found.append(Arrival(destination_of(binding)))
                 yield _BINDING_US
@@ -143,17 +146,17 @@ class RoutedDenies:
 
     def _search(self, rules: DenyRules, resource: str, is_outbound: bool) -> bool:
         forwards = forwards_of(self._catalog)
-        first = [_Step(topic_place(resource), is_outbound=is_outbound)]
+        first = [_Step(topic_endpoint(resource), is_outbound=is_outbound)]
         if not is_outbound:
             # Exchanges count too, or the principal could bind a queue to one.
-            first.append(_Step(exchange_place(resource)))
+            first.append(_Step(exchange_endpoint(resource)))
         checked = set[str]()
         for step, sources in self._upstream(rules, first):
             # The caller checks the resource itself, unless it is read through a mapping.
             is_indirect = is_outbound or step not in first
             if is_indirect and rules.refuses(_reading(step)):
                 return True
-            if forwards.may_lack_sources(rules, step.place):
+            if forwards.may_lack_sources(rules, step.endpoint):
                 return True
             if any(map(rules.refuses_source, sources - checked)):
                 return True
@@ -166,22 +169,22 @@ class RoutedDenies:
         catalog = self._catalog
         forwards = forwards_of(self._catalog)
         # Mirrored routes feed nothing but copies.
-        is_copy = is_standing_by(catalog, catalog.topic_by_name(first[0].place.resource))
+        is_copy = is_standing_by(catalog, catalog.topic_by_name(first[0].endpoint.resource))
         pending: list[Iterable[_Step]] = [first]
-        seen: set[tuple[Place, bool]] = set()  # with `is_outbound`; their feeders are pending
+        seen: set[tuple[Endpoint, bool]] = set()  # with `is_outbound`; their feeders are pending
         seen_keys: set[object] = set()  # the forwards that `_forwarded` has followed
         cost = -len(first)  # The starting points are free.
         for step in chain.from_iterable(pending):  # The list grows.
-            place = step.place
+            endpoint = step.endpoint
             route = step.route
             binding = route if isinstance(route, StoredBinding) else None
-            inbound = () if step.is_outbound else self._inbound(rules, place)
-            is_new = (place, step.is_outbound) not in seen
-            # A place is visited again through another binding, which may let other forwards or
+            inbound = () if step.is_outbound else self._inbound(rules, endpoint)
+            is_new = (endpoint, step.is_outbound) not in seen
+            # An endpoint is visited again through another binding, which may let other forwards or
             # mappings pass. Without those, there is nothing more to find.
-            if binding and not (is_new or inbound or forwards.leading_to(place)):
+            if binding and not (is_new or inbound or forwards.leading_to(endpoint)):
                 continue
-            keys = self._routing_keys(place, binding)
+            keys = self._routing_keys(endpoint, binding)
             cost += max(1, len(inbound) + len(keys))
             if cost > FORWARDING_BINDINGS_MAX:
                 yield step, {ANY_SOURCE}
@@ -196,21 +199,23 @@ class RoutedDenies:
             yield step, sources
             pending.append(self._forwarded(step, keys, seen_keys))
             if is_new:
-                seen.add((place, step.is_outbound))
+                seen.add((endpoint, step.is_outbound))
                 pending.append(self._feeders(step))
 
     def _recorded(self, step: _Step) -> set[str]:
-        """Returns the denied sources that are stored for the step's place."""
-        if step.place.is_exchange:
+        """Returns the denied sources that are stored for the step's endpoint."""
+        if step.endpoint.is_exchange:
             return set()
-        sources = forwards_of(self._catalog).denied_sources(step.place.resource)
+        sources = forwards_of(self._catalog).denied_sources(step.endpoint.resource)
         if step.is_outbound:
             return {one for one in sources if not one.startswith(MQTT_TOPIC_PREFIX)}
         return set(sources)
 
-    def _routing_keys(self, place: Place, binding: StoredBinding | None) -> Collection[str | None]:
-        """Returns the keys of the forwards to a place that the binding might take."""
-        by_key = forwards_of(self._catalog).leading_to(place)
+    def _routing_keys(
+        self, endpoint: Endpoint, binding: StoredBinding | None
+    ) -> Collection[str | None]:
+        """Returns the keys of the forwards to an endpoint that the binding might take."""
+        by_key = forwards_of(self._catalog).leading_to(endpoint)
         if not by_key or binding is None or not self._is_keyed(binding):
             return by_key.keys()
         if "*" in binding.routing_key or "#" in binding.routing_key:
@@ -220,59 +225,62 @@ class RoutedDenies:
     def _forwarded(
         self, step: _Step, keys: Iterable[str | None], seen: set[object]
     ) -> Iterator[_Step]:
-        """Yields the queues and exchanges that forward to a place with one of these keys."""
-        by_key = forwards_of(self._catalog).leading_to(step.place)
+        """Yields the queues and exchanges that forward to an endpoint with one of these keys."""
+        by_key = forwards_of(self._catalog).leading_to(step.endpoint)
         binding = step.route if isinstance(step.route, StoredBinding) else None
         for key in keys:
             if key and binding and self._is_keyed(binding) and not _may_match(binding, key):
                 continue
-            group = step.place, step.is_outbound, key
+            group = step.endpoint, step.is_outbound, key
             if group not in seen:
                 seen.add(group)
                 yield from (_Step(one.source, one, step.is_outbound) for one in by_key[key])
 
     def _feeders(self, step: _Step) -> Iterator[_Step]:
-        """Yields what feeds a place through bindings and outbound mappings, or as its original."""
+        """Yields what feeds an endpoint through bindings and outbound mappings, or as its
+        original."""
         catalog = self._catalog
-        place = step.place
-        topic = None if place.is_exchange else catalog.topic_by_name(place.resource)
-        for binding in self._bindings_to(place, topic):
-            exchange = Place(binding.namespace, binding.source, is_exchange=True)
+        endpoint = step.endpoint
+        topic = None if endpoint.is_exchange else catalog.topic_by_name(endpoint.resource)
+        for binding in self._bindings_to(endpoint, topic):
+            exchange = Endpoint(binding.namespace, binding.source, is_exchange=True)
             yield _Step(exchange, binding, step.is_outbound)
         if topic is None:
             return
         for name in former_names(topic.name, topic.former_names):
-            yield _Step(topic_place(name), None, step.is_outbound)
+            yield _Step(topic_endpoint(name), None, step.is_outbound)
         forwards = forwards_of(catalog)
         outbound = self._mappings.outbound()
         # Forwards name a queue, whose topic can have another name.
         for row in catalog.objects_of_topic(topic.topic_id):
             is_alias = row.kind == QUEUE_KIND and row.name != topic.name
-            if is_alias and forwards.leading_to(alias := topic_place(row.name)):
+            if is_alias and forwards.leading_to(alias := topic_endpoint(row.name)):
                 yield _Step(alias, None, step.is_outbound)
         # A mapping out of an exchange collects its messages in a topic.
         mapping = outbound.get(topic.topic_id)
         if mapping is not None and mapping.exchange:
-            exchange = Place(mapping.namespace, mapping.exchange, is_exchange=True)
+            exchange = Endpoint(mapping.namespace, mapping.exchange, is_exchange=True)
             yield _Step(exchange, None, step.is_outbound)
         # The queues of MQTT can receive from every outbound mapping of their namespace.
-        if place.name.startswith((model.SESSION_QUEUE_PREFIX, model.SHARE_QUEUE_PREFIX)):
+        if endpoint.name.startswith((model.SESSION_QUEUE_PREFIX, model.SHARE_QUEUE_PREFIX)):
             for topic_id, target in outbound.items():
-                if target.namespace == place.namespace and (read := catalog.topic_by_id(topic_id)):
-                    yield _Step(topic_place(read.name), is_outbound=True)
+                if target.namespace == endpoint.namespace and (
+                    read := catalog.topic_by_id(topic_id)
+                ):
+                    yield _Step(topic_endpoint(read.name), is_outbound=True)
 
-    def _inbound(self, rules: DenyRules, place: Place) -> Sequence[_Inbound]:
-        """Returns the mappings that bring denied MQTT topics to a place."""
-        if (by_place := self._denied.get((rules, place.namespace))) is None:
-            by_place = {}
-            for inbound in self._denied_mappings(rules, place.namespace):
+    def _inbound(self, rules: DenyRules, endpoint: Endpoint) -> Sequence[_Inbound]:
+        """Returns the mappings that bring denied MQTT topics to an endpoint."""
+        if (by_endpoint := self._denied.get((rules, endpoint.namespace))) is None:
+            by_endpoint = {}
+            for inbound in self._denied_mappings(rules, endpoint.namespace):
                 target = inbound.target
                 topic = self._catalog.topic_by_id(target.row.topic_id)
-                exchange = Place(target.namespace, target.exchange, is_exchange=True)
-                destination = topic_place(topic.name) if topic else exchange
-                by_place.setdefault(destination, []).append(inbound)
-            self._denied[rules, place.namespace] = by_place
-        return by_place.get(place, ())
+                exchange = Endpoint(target.namespace, target.exchange, is_exchange=True)
+                destination = topic_endpoint(topic.name) if topic else exchange
+                by_endpoint.setdefault(destination, []).append(inbound)
+            self._denied[rules, endpoint.namespace] = by_endpoint
+        return by_endpoint.get(endpoint, ())
 
     def _lets_in(self, inbound: _Inbound, binding: StoredBinding | None, is_copy: bool) -> bool:
         """Returns whether a denied MQTT topic passes both the mapping and the binding."""
@@ -289,12 +297,14 @@ class RoutedDenies:
                         if overlaps(denied, mapped.topic_filter):
                             yield _Inbound(target, mapped, denied)
 
-    def _bindings_to(self, place: Place, topic: model.Topic | None) -> Iterable[StoredBinding]:
+    def _bindings_to(
+        self, endpoint: Endpoint, topic: model.Topic | None
+    ) -> Iterable[StoredBinding]:
         catalog = self._catalog
-        if place.is_exchange:
-            return catalog.bindings_to_exchange(place.namespace, place.name).values()
+        if endpoint.is_exchange:
+            return catalog.bindings_to_exchange(endpoint.namespace, endpoint.name).values()
         if topic is None:  # An exclusive queue has none.
-            return catalog.bindings_to_queue(place.resource).values()
+            return catalog.bindings_to_queue(endpoint.resource).values()
         queues = catalog.bindable_subscriptions(topic.number)
         return (one for row in queues for one in catalog.bindings_to(row).values())
 
@@ -324,9 +334,9 @@ def _reading(step: _Step) -> Permission:
     route = step.route
     if isinstance(route, Forward):
         return Permission(
-            Action.CONSUME, step.place.resource, route.subscription, alias=route.alias
+            Action.CONSUME, step.endpoint.resource, route.subscription, alias=route.alias
         )
-    return Permission(Action.CONSUME, step.place.resource)
+    return Permission(Action.CONSUME, step.endpoint.resource)
 
 
 def _may_match(binding: StoredBinding, key: str) -> bool:

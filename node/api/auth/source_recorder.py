@@ -4,9 +4,9 @@ A *denied source* is a resource on which `consume` is denied, and whose messages
 the topic. The messages stay in the topic after the route is removed, so RoutedDenies needs this
 record to keep refusing them.
 
-The ForwardIndex (forwards.py) tracks the routes. A *place* is a topic, a queue or an exchange, and
-an *arrival* stands for messages that reach a place. The index collects in `unrecorded` the arrivals
-whose sources may have changed, and each *round* of this recorder works those off.
+The ForwardIndex (forwards.py) tracks the routes. An *arrival* stands for messages that reach an
+endpoint. The index collects in `unrecorded` the arrivals whose sources may have changed, and each
+*round* of this recorder works those off.
 
 Every node records in the background, which is harmless because sources are only added. A command
 that can remove a route first waits until its node has nothing left to record.
@@ -24,7 +24,7 @@ from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
 from cluster.interfaces import StorageError
 from node.api.auth.deny_rules import DenyRules
-from node.api.auth.forwards import Arrival, ForwardIndex, Place, forwards_of, topic_place
+from node.api.auth.forwards import Arrival, Endpoint, ForwardIndex, forwards_of, topic_endpoint
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, Action, Permission
 from node.api.auth.routed_denies import RoutedDenies
 from node.base.background.timing import RETRY_S, backoff_s
@@ -54,7 +54,7 @@ from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, SHARE_QUEUE_P
 from node.v1.mqtt_topics_pb2 import StoredMappings
 
 _TOPICS_PER_COMMAND = 64
-_PLACE_US = 60
+_ENDPOINT_US = 60
 _INDEX_POLL_S = 0.002
 _RETRY_S_MAX = 1.0
 _ROUTING_KINDS = (*POLICY_KINDS, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
@@ -132,7 +132,7 @@ class SourceRecorder:
         await self._require_caught_up(deadline)
         rules = self._current_rules()
         address = address_of(self._catalog, namespace, queue)
-        sources = completed(self._routed.denied_sources(rules, topic_place(address.topic)))
+        sources = completed(self._routed.denied_sources(rules, topic_endpoint(address.topic)))
         if subscription_id_of(self._catalog, namespace, queue):
             alias = resource_of(namespace, queue)
             reading = Permission(Action.CONSUME, address.topic, address.subscription, alias=alias)
@@ -141,7 +141,7 @@ class SourceRecorder:
         topic_ids = []
         pace = WorkPace()
         for name in destinations if sources else ():
-            present = await pace.run(self._routed.denied_sources(rules, topic_place(name)))
+            present = await pace.run(self._routed.denied_sources(rules, topic_endpoint(name)))
             if sources <= present or ANY_SOURCE in present:
                 continue
             if (topic := self._catalog.topic_by_name(name)) is None:
@@ -220,36 +220,38 @@ class SourceRecorder:
         """Follows the routes as far as they bring something new, and extends `arrivals` by them."""
         pending = list(arrivals)
         for arrival in pending:  # The list grows.
-            place = arrival.place
-            following = self._storage_of(place)
-            if place.is_exchange:  # It stores nothing, and passes everything on.
+            endpoint = arrival.endpoint
+            following = self._storage_of(endpoint)
+            if endpoint.is_exchange:  # It stores nothing, and passes everything on.
                 is_affected = True
             else:
-                is_affected = yield from self._examine(forwards, place, additions)
+                is_affected = yield from self._examine(forwards, endpoint, additions)
             if is_affected:
                 following += yield from self._routed.following(arrival)
             pending += [one for one in dict.fromkeys(following) if one not in arrivals]
             arrivals.update(dict.fromkeys(following))
-            yield _PLACE_US
+            yield _ENDPOINT_US
 
-    def _storage_of(self, place: Place) -> list[Arrival]:
+    def _storage_of(self, endpoint: Endpoint) -> list[Arrival]:
         """Returns the topic of a queue, which may have another name."""
-        if place.is_exchange:
+        if endpoint.is_exchange:
             return []
-        queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
+        queue = self._catalog.object_by_name(QUEUE_KIND, endpoint.resource)
         topic = self._catalog.topic_by_id(queue.topic_id) if queue else None
-        return [Arrival(topic_place(topic.name))] if topic else []
+        return [Arrival(topic_endpoint(topic.name))] if topic else []
 
-    def _examine(self, forwards: ForwardIndex, place: Place, additions: _Additions) -> Steps[bool]:
-        """Returns whether a place has new sources. A topic's are put in `additions`, and an
+    def _examine(
+        self, forwards: ForwardIndex, endpoint: Endpoint, additions: _Additions
+    ) -> Steps[bool]:
+        """Returns whether an endpoint has new sources. A topic's are put in `additions`, and an
         exclusive queue's are stored in the index at once."""
-        topic = self._catalog.topic_by_name(place.resource)
-        queue = self._catalog.object_by_name(QUEUE_KIND, place.resource)
-        recorded = forwards.denied_sources(place.resource)
+        topic = self._catalog.topic_by_name(endpoint.resource)
+        queue = self._catalog.object_by_name(QUEUE_KIND, endpoint.resource)
+        recorded = forwards.denied_sources(endpoint.resource)
         is_missing = topic is None and queue is None
         if is_missing or ANY_SOURCE in recorded:  # ANY_SOURCE includes every further source.
             return False
-        inherited = yield from self._routed.inherited_sources(self._current_rules(), place)
+        inherited = yield from self._routed.inherited_sources(self._current_rules(), endpoint)
         sources = merged_sources(recorded, inherited)
         if sources == recorded:
             return False
@@ -269,7 +271,7 @@ class SourceRecorder:
         source = self._catalog.topic_by_name(request.source_topic)
         origin = source.name if source else request.dead_letter_topic
         rules = self._current_rules()
-        sources = completed(self._routed.denied_sources(rules, topic_place(origin)))
+        sources = completed(self._routed.denied_sources(rules, topic_endpoint(origin)))
         for name in origin, request.dead_letter_topic:
             sources.update(rules.sources_of(Permission(Action.CONSUME, name, ALL_SUBSCRIPTIONS)))
         if destination is not None and destination.name != origin and sources:
@@ -283,7 +285,7 @@ class SourceRecorder:
         topic = self._catalog.topic_by_id(topic_id)
         if target is None or topic is None:
             return
-        search = self._routed.denied_sources(self._current_rules(), topic_place(topic.name))
+        search = self._routed.denied_sources(self._current_rules(), topic_endpoint(topic.name))
         sources = {
             source.partition(MAPPING_SEPARATOR)[0] + MAPPING_SEPARATOR + mapped.topic_filter
             for source in completed(search)

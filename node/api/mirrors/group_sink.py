@@ -41,7 +41,7 @@ _ROW_US = 100
 _CHECK_US = 10
 _NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
 
-Place = tuple[str, str]  # names a subscription: its topic's id at the source, and its group's key
+SubscriptionKey = tuple[str, str]  # its topic's id at the source, and its group's key
 
 
 class CopiedGroup(NamedTuple):
@@ -71,17 +71,17 @@ class GroupSink:
         self._sent_configs: dict[str, bytes] = {}  # by group key
         self._pace = WorkPace()
 
-    def _subscriptions(self) -> dict[Place, Subscription]:
+    def _subscriptions(self) -> dict[SubscriptionKey, Subscription]:
         return {
             (topic.source_id, row.name): row
             for topic in self._topics.copies()
             for row in self._catalog.subscriptions_of(topic.number)
         }
 
-    def groups(self) -> dict[Place, bool]:
+    def groups(self) -> dict[SubscriptionKey, bool]:
         """Returns whether each subscription belongs to a share group."""
         rows = self._subscriptions().items()
-        return {place: row.kind is SubscriptionKind.QUEUE for place, row in rows}
+        return {key: row.kind is SubscriptionKind.QUEUE for key, row in rows}
 
     def blocker(self, key: str, *, is_shared: bool) -> str:
         """Says why a group cannot be copied, or returns an empty string."""
@@ -135,16 +135,17 @@ class GroupSink:
         self._sent_configs = values
 
     async def put_groups(
-        self, places: Collection[Place], groups: Mapping[str, CopiedGroup]
+        self, wanted: Collection[SubscriptionKey], groups: Mapping[str, CopiedGroup]
     ) -> None:
-        """Creates a subscription for each place, as the Kafka listener would, and deletes all
-        others. A place whose group is not in `groups` keeps its subscription unchanged."""
+        """Creates a subscription for each subscription key, as the Kafka listener would, and
+        deletes all others. A subscription key whose group is not in `groups` keeps its subscription
+        unchanged."""
         existing = self._subscriptions()
         rows = []
         wanted_ids: set[str] = set()  # the source ids of the subscriptions that are to exist
         states: set[_SubscriptionState] = set()
         topics_by_group = defaultdict[str, set[str]](set)
-        for topic_id, key in sorted(places):
+        for topic_id, key in sorted(wanted):
             old = existing.get((topic_id, key))
             topic = self._run.copy_of(topic_id)
             if topic is None or key not in groups:

@@ -64,7 +64,7 @@ class CallTrial:
         revoked = await _rules(effects.revoked)
         rights = PlannedAuthorizer(self._catalog, granted, set(revoked))
         demands = Demands(self._catalog, self.usage, self._schedules, effects, context)
-        async for place, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
+        async for index, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
             try:
                 await self.authorize(call, context, rights)
                 await self._ensure_version(call)
@@ -72,7 +72,7 @@ class CallTrial:
             except RequestRefused as refused:
                 if refused.reason == "FEATURE_NOT_ENABLED":
                     raise
-                response.refusals[place] = str(refused)
+                response.refusals[index] = str(refused)
                 continue
             gained = _own_entries(call.grant_access.entries, context)
             lost = _own_entries(call.revoke_access.entries, context)

@@ -18,14 +18,14 @@ from node.store.metadata.holding_queues import held_for
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
-from node.store.metadata.topology import PartitionMove, PartitionPlace, Topology
+from node.store.metadata.topology import PartitionMove, PartitionReplicas, Topology
 
 __all__ = [
     "BYTES_LIMIT",
     "REPLICATION_FACTOR",
     "REPLICATION_FACTOR_MAX",
     "PartitionMove",
-    "PartitionPlace",
+    "PartitionReplicas",
     "Topic",
     "TopologyApi",
     "with_defaults",
@@ -48,7 +48,7 @@ class TopologyApi:
         self.active_nodes = topology.active_nodes
         self.node_of = self._catalog.machine_of
         self.takes_replicas = topology.takes_replicas
-        self.places = topology.places
+        self.partition_replicas = topology.partition_replicas
         self.moves = topology.moves
         self.await_current = topology.await_current
         self.await_leaders = topology.await_leaders

@@ -14,9 +14,9 @@ def matches(pattern: str, name: str) -> bool:
 
 def has_words(wanted: list[str], name: str) -> bool:
     words = name.split(".")
-    for place, word in enumerate(wanted):
+    for index, word in enumerate(wanted):
         if word == ">":
             return True
-        if place == len(words) or word not in ("*", words[place]):
+        if index == len(words) or word not in ("*", words[index]):
             return False
     return len(wanted) == len(words)

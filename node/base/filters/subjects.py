@@ -78,7 +78,7 @@ def _bits_of(pattern: str) -> tuple[dict[str, int], int, int]:
     """Returns bit masks of the positions (from 1) of each word and of `#`, and the word count."""
     words = pattern_words(pattern)
     by_word = dict[str, int]()
-    for place, word in enumerate(words, 1):
-        by_word[word] = by_word.get(word, 0) | 1 << place
+    for index, word in enumerate(words, 1):
+        by_word[word] = by_word.get(word, 0) | 1 << index
     hashes = by_word.pop("#", 0)
     return by_word, hashes, len(words)

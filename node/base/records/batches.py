@@ -1,8 +1,8 @@
 """Builds batches, and splits them by partition, by command, or to fit a reader's limits.
 
-The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A record's *place* is
-its offset relative to the start of its batch. It equals the record's index unless the batch has
-gaps, in which case `offset_deltas` lists the places (see sparse.py).
+The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A record's offset
+delta equals its index unless the batch has gaps, in which case `offset_deltas` lists them (see
+sparse.py).
 
 Functions that return Steps are generators. They yield the cost of their work, so that the caller
 can pause between steps.
@@ -45,16 +45,16 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class PartitionShare:
-    """Holds the records of a request that go to one partition, and their places in the request."""
+    """Holds the records of a request that go to one partition, and their indexes in the request."""
 
     partition: int
     batch: bytes | memoryview
-    places: Sequence[int]
+    request_indexes: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Holds the records from place `first` to `last`. `batch` is None for a single record that
+    """Holds the records from index `first` to `last`. `batch` is None for a single record that
     exceeds the reader's limit."""
 
     first: int
@@ -102,14 +102,16 @@ def split_by_partition(
             " are allowed, because a partition is sought for each: send smaller batches, or choose"
             " the partition",
         )
-    places_by_partition: dict[int, list[int]] = {}
-    for place, record in enumerate(opened.records.records):
-        if place % _STEP_RECORDS == 1:  # Not at 0, so that a single record needs no pause.
+    indexes_by_partition: dict[int, list[int]] = {}
+    for request_index, record in enumerate(opened.records.records):
+        if request_index % _STEP_RECORDS == 1:  # Not at 0, so that a single record needs no pause.
             yield _STEP_RECORDS
         try:
             fields = wire.MergedRecords.FromString(record)
         except DecodeError as error:
-            raise BatchRefused(Reason.MALFORMED_BATCH, f"record {place}: {error}") from error
+            raise BatchRefused(
+                Reason.MALFORMED_BATCH, f"record {request_index}: {error}"
+            ) from error
         dedup_ids = fields.dedup_id  # If the field occurs repeatedly, the last one counts.
         if fields.HasField("key"):
             partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
@@ -117,14 +119,14 @@ def split_by_partition(
             partition = partition_of_slot(zlib.crc32(dedup_ids[-1].encode()) % hash_slots)
         else:
             partition = keyless_partition
-        places_by_partition.setdefault(partition, []).append(place)
-    if len(places_by_partition) <= 1:
-        only_partition = next(iter(places_by_partition), keyless_partition)
+        indexes_by_partition.setdefault(partition, []).append(request_index)
+    if len(indexes_by_partition) <= 1:
+        only_partition = next(iter(indexes_by_partition), keyless_partition)
         return [PartitionShare(only_partition, batch, range(opened.record_count))]
     shares = []
-    for partition, share_places in sorted(places_by_partition.items()):
-        yield len(share_places)
-        shares.append(PartitionShare(partition, select_records(opened, share_places), share_places))
+    for partition, indexes in sorted(indexes_by_partition.items()):
+        yield len(indexes)
+        shares.append(PartitionShare(partition, select_records(opened, indexes), indexes))
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
     opened.records.ClearField("records")
     refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
@@ -138,15 +140,15 @@ def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[byte
     # The state covers the whole batch, so it must not be stored before the last part.
     state, opened.producer_state = opened.producer_state, b""
     batches = []
-    for places in parts[:-1]:
-        batches.append(select_records(opened, places))
-        yield len(places)
+    for indexes in parts[:-1]:
+        batches.append(select_records(opened, indexes))
+        yield len(indexes)
     opened.producer_state = state
     return [*batches, select_records(opened, parts[-1])]
 
 
 def cut(batch: bytes, *, first: int, last: int) -> bytes:
-    """Returns an uncompressed batch of the places from `first` to `last`, both included."""
+    """Returns an uncompressed batch of the offset deltas from `first` to `last`, both included."""
     opened = open_batch(batch)
     return select_records(opened, _indexes(opened, first, last))
 
@@ -159,42 +161,43 @@ class BatchCutter:
         self.size_bytes = len(batch) + self._opened.uncompressed_bytes
         _expand(self._opened, BYTES_LIMIT)
 
-    def select(self, places: Sequence[int]) -> bytes:
-        """Returns an uncompressed batch of the records at these ascending places."""
+    def select(self, wanted: Sequence[int]) -> bytes:
+        """Returns an uncompressed batch of the records at these ascending offset deltas."""
         opened = self._opened
         if deltas := opened.offset_deltas:
-            return select_records(opened, [bisect_left(deltas, place) for place in places])
-        is_contiguous = places[-1] - places[0] < len(places)
+            return select_records(opened, [bisect_left(deltas, delta) for delta in wanted])
+        is_contiguous = wanted[-1] - wanted[0] < len(wanted)
         if is_contiguous:
-            return select_records(opened, places)
-        # The selection leaves gaps in a batch that had none, so it must list its places.
-        selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
-        selected.offset_deltas.extend(place - places[0] for place in places)
+            return select_records(opened, wanted)
+        # The selection leaves gaps in a batch that had none, so it must list its offset deltas.
+        selected = wire.OpaqueRecordBatch.FromString(select_records(opened, wanted))
+        selected.offset_deltas.extend(delta - wanted[0] for delta in wanted)
         return selected.SerializeToString()
 
 
 def records_of(batch: bytes) -> Sequence[bytes]:
-    """Returns the serialized records by place, up to the last one that the batch still has. Those
-    that compaction has removed are empty."""
+    """Returns the serialized records by offset delta, up to the last one that the batch still has.
+    Those that compaction has removed are empty."""
     opened = open_batch(batch)
     if not opened.offset_deltas:
         return opened.records.records
     records = [b""] * (opened.offset_deltas[-1] + 1)
-    for place, record in zip(opened.offset_deltas, opened.records.records, strict=True):
-        records[place] = record
+    for delta, record in zip(opened.offset_deltas, opened.records.records, strict=True):
+        records[delta] = record
     return records
 
 
 def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece]:
-    """Divides the places from `first` to `last` into the fewest batches within `bytes_max`."""
+    """Divides the offset deltas from `first` to `last` into the fewest batches within
+    `bytes_max`."""
     opened = open_batch(batch)
     records = opened.records.records
     indexes = _indexes(opened, first, last)
-    places = opened.offset_deltas or range(len(records))
+    deltas = opened.offset_deltas or range(len(records))
     overhead = len(opened.producer_state) + _BATCH_OVERHEAD_BYTES
 
     def piece(begin: int, end: int) -> Piece:
-        return Piece(places[begin], places[end - 1], select_records(opened, range(begin, end)))
+        return Piece(deltas[begin], deltas[end - 1], select_records(opened, range(begin, end)))
 
     finished: list[Piece] = []
     # The piece that is being filled begins at the index `start`, and has `size` bytes so far.
@@ -205,7 +208,7 @@ def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece
         if overhead + record_bytes > bytes_max:  # The record does not even fit alone.
             if start < index:
                 finished.append(piece(start, index))
-            finished.append(Piece(places[index], places[index], None))
+            finished.append(Piece(deltas[index], deltas[index], None))
             start = index + 1
             size = overhead
         elif size + record_bytes > bytes_max:  # The record begins the next piece.
@@ -220,8 +223,8 @@ def pieces(batch: bytes, *, first: int, last: int, bytes_max: int) -> list[Piece
 
 
 def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | None:
-    """Returns the place of the first record created at or after `time_ms`, if there is one. A
-    record without a timestamp counts as created when it was appended."""
+    """Returns the offset delta of the first record created at or after `time_ms`, if there is one.
+    A record without a timestamp counts as created when it was appended."""
     opened = open_batch(batch)
     for index, record in enumerate(opened.records.records):
         fields = records_pb2.Record.FromString(record)
@@ -232,7 +235,7 @@ def first_created(batch: bytes, time_ms: int, *, append_time_ms: int) -> int | N
 
 
 def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
-    """Returns the indexes in the record list of the places from `first` to `last`."""
+    """Returns the indexes in the record list of the offset deltas from `first` to `last`."""
     if deltas := opened.offset_deltas:
         return range(bisect_left(deltas, first), bisect_right(deltas, last))
     return range(first, last + 1)
@@ -262,7 +265,8 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
 
 
 def select_records(opened: wire.OpaqueRecordBatch, indexes: Sequence[int]) -> bytes:
-    """Returns a batch of the records at these indexes. Its places count from the first of them."""
+    """Returns a batch of the records at these indexes. Its offset deltas count from the first of
+    them."""
     selected = wire.OpaqueRecordBatch(
         format=opened.format,
         record_count=len(indexes),

@@ -16,9 +16,9 @@ _HEADERS_MAX = HEADERS_MAX - 50  # A record that keeps returning must leave room
 
 def remove_headers(record: Record, matches: Callable[[str], bool]) -> None:
     """Removes every header whose name matches, and keeps the order of the others."""
-    for place in reversed(range(len(record.headers))):
-        if matches(record.headers[place].name):
-            del record.headers[place]
+    for index in reversed(range(len(record.headers))):
+        if matches(record.headers[index].name):
+            del record.headers[index]
 
 
 def with_headers(data: bytes, added: bytes) -> Record:

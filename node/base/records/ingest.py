@@ -591,8 +591,8 @@ def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
             if unknown_bytes:
                 message.ParseFromString(data)
     unknown = UnknownFieldSet(message)
-    for place in range(len(unknown)):
-        found = unknown[place]
+    for index in range(len(unknown)):
+        found = unknown[index]
         if not found.data:
             continue  # some encoders write out what is zero or empty: the same as absent
         number = found.field_number
@@ -624,11 +624,11 @@ def _check_header_count(count: int) -> None:
         )
 
 
-def _check_keys(opaque: Opaque, first_place: int) -> None:
+def _check_keys(opaque: Opaque, first_index: int) -> None:
     records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
-    for place, record in enumerate(records, first_place):
+    for index, record in enumerate(records, first_index):
         if not record.HasField("key"):
-            raise _malformed(f"record {place} has no key, which a compacted topic requires")
+            raise _malformed(f"record {index} has no key, which a compacted topic requires")
 
 
 def _check_headers(

@@ -1,11 +1,11 @@
 """Reads and writes batches that lack some of the records with which they were produced.
 
-A record's place is its distance from the base offset of its batch, and never changes. A batch that
-lacks some places lists the others in `offset_deltas`. Sets of places are integers with a bit each.
+A record's offset delta, its distance from the base offset of its batch, never changes. A batch with
+gaps lists the remaining deltas in `offset_deltas`. Sets of deltas are integers with a bit each.
 
-Records go missing in two ways. Compaction leaves gaps at the *removed* places. Deduplication drops
-*skipped* records: they stay in the log entry, because duplicates are detected only when the entry
-is applied, but they get no offsets and no reader sees them.
+Records go missing in two ways. Compaction leaves gaps at the *removed* offset deltas. Deduplication
+drops *skipped* records: they stay in the log entry, because duplicates are detected only when the
+entry is applied, but they get no offsets and no reader sees them.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ def batch_count(batch: bytes) -> int | None:
 
 
 def is_dense(batch: bytes, span: int) -> bool:
-    """Returns True if the batch certainly has all of `span` places."""
+    """Returns True if the batch certainly has a record at each of `span` offsets."""
     return batch_count(batch) in (None, span)
 
 
-def places_of(batch: bytes) -> Sequence[int]:
-    """Returns the place of each record."""
-    return _places(parse(wire.OpaqueRecordBatch, batch))
+def offset_deltas_of(batch: bytes) -> Sequence[int]:
+    """Returns the offset delta of each record."""
+    return _deltas(parse(wire.OpaqueRecordBatch, batch))
 
 
 def offsets_and_size(delivery: wire.Delivery) -> tuple[Sequence[int], int]:
@@ -59,28 +59,28 @@ def offsets_and_size(delivery: wire.Delivery) -> tuple[Sequence[int], int]:
     batch = delivery.batch
     if is_dense(batch, next_offset - base_offset):
         return range(base_offset, next_offset), len(batch)
-    return [base_offset + place for place in places_of(batch)], len(batch)
+    return [base_offset + delta for delta in offset_deltas_of(batch)], len(batch)
 
 
 def surviving(batch: bytes, removed: int) -> tuple[int | None, bytes]:
-    """Returns the first place that is not `removed`, and an uncompressed batch of the survivors
-    whose deltas count from there. The place is None if no record is left."""
+    """Returns the first offset delta that is not `removed`, and an uncompressed batch of the
+    survivors whose deltas count from there. The offset delta is None if no record is left."""
     opened = open_batch(batch)
-    places = _places(opened)
-    if not (kept := _kept_indexes(places, removed)):
+    deltas = _deltas(opened)
+    if not (kept := _kept_indexes(deltas, removed)):
         return None, b""
     if not opened.offset_deltas:
-        opened.offset_deltas.extend(places)
-    return places[kept[0]], select_records(opened, kept)
+        opened.offset_deltas.extend(deltas)
+    return deltas[kept[0]], select_records(opened, kept)
 
 
 def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | None:
-    """Returns the batch without the `removed` places, compressed if it was. Returns None unless
-    that saves more than the given share of its records' bytes, and some records survive."""
+    """Returns the batch without the `removed` offset deltas, compressed if it was. Returns None
+    unless that saves more than the given share of its records' bytes, and some records survive."""
     opened = open_batch(batch)
-    places = _places(opened)
+    deltas = _deltas(opened)
     records = opened.records.records
-    kept = _kept_indexes(places, removed)
+    kept = _kept_indexes(deltas, removed)
     listed = wire.OpaqueRecordList(records=[records[index] for index in kept])
     if not kept or listed.ByteSize() >= (1 - saving_min) * opened.records.ByteSize():
         return None
@@ -88,7 +88,7 @@ def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | No
         record_count=len(kept),
         features=opened.features,
         records=listed,
-        offset_deltas=[places[index] for index in kept],
+        offset_deltas=[deltas[index] for index in kept],
     )
     if opened.key_hashes:
         result.key_hashes.extend(opened.key_hashes[index] for index in kept)
@@ -103,34 +103,34 @@ def shrunk(batch: bytes, removed: int, *, saving_min: float = 0.0) -> bytes | No
 
 
 def padded(batch: records_pb2.RecordBatch, span: int) -> records_pb2.RecordBatch:
-    """Returns an uncompressed batch in which empty records fill the missing places."""
+    """Returns an uncompressed batch in which empty records fill the missing offset deltas."""
     if not batch.offset_deltas:
         return batch
     records = [records_pb2.Record()] * span
-    for place, record in zip(batch.offset_deltas, batch.records.records, strict=True):
-        records[place] = record
+    for delta, record in zip(batch.offset_deltas, batch.records.records, strict=True):
+        records[delta] = record
     return records_pb2.RecordBatch(records=records_pb2.RecordList(records=records))
 
 
 def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]]:
-    """Yields the place and key of each `wanted` record with a key, and whether it is a
+    """Yields the offset delta and key of each `wanted` record with a key, and whether it is a
     tombstone. It skips the dead letters of a dead-letter topic: each is a failure of its own, and
     no version of its key."""
     has_dead_letters = LETTER_PREFIX.encode() in batch  # The broker never compresses them.
     parsed = parse(records_pb2.RecordBatch, decompressed(batch))
     records = parsed.records.records
-    indexes = {place: index for index, place in enumerate(parsed.offset_deltas)}
-    for place in offsets_of(0, wanted):
-        if indexes and place not in indexes:
+    indexes = {delta: index for index, delta in enumerate(parsed.offset_deltas)}
+    for delta in offsets_of(0, wanted):
+        if indexes and delta not in indexes:
             continue  # the entry was repaired from a replica that has applied more
-        record = records[indexes[place] if indexes else place]
+        record = records[indexes[delta] if indexes else delta]
         if has_dead_letters and any(
             header.name.startswith(LETTER_PREFIX) for header in record.headers
         ):
             continue
         key = record.key
         if key or record.HasField("key"):
-            yield place, key, not record.HasField("value")
+            yield delta, key, not record.HasField("value")
 
 
 def batch_without(batch: bytes, skipped: int) -> bytes:
@@ -138,7 +138,7 @@ def batch_without(batch: bytes, skipped: int) -> bytes:
     opened = open_batch(batch)
     if opened.offset_deltas:  # Compaction has rewritten the entry from the stored records.
         return batch
-    return select_records(opened, kept_places(opened.record_count, skipped))
+    return select_records(opened, produced_indexes(opened.record_count, skipped))
 
 
 def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
@@ -146,25 +146,25 @@ def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
     if not columns:
         return columns
     parsed = command_pb2.Columns.FromString(columns)
-    kept = kept_places(stored_count + skipped.bit_count(), skipped)
+    kept = produced_indexes(stored_count + skipped.bit_count(), skipped)
     if priorities := parsed.priorities:
-        parsed.priorities = bytes(priorities[place] for place in kept)
+        parsed.priorities = bytes(priorities[index] for index in kept)
     for name in _TIME_COLUMNS:
         if values := getattr(parsed, name)[:]:
-            getattr(parsed, name)[:] = [values[place] for place in kept]
+            getattr(parsed, name)[:] = [values[index] for index in kept]
     return parsed.SerializeToString()
 
 
-def kept_places(count: int, skipped: int) -> list[int]:
-    """Returns the places of the stored records among the `count` that were produced."""
+def produced_indexes(count: int, skipped: int) -> list[int]:
+    """Returns the indexes of the stored records among the `count` that were produced."""
     marks = f"{skipped:0{count}b}"[::-1]  # Character n is bit n.
-    return [place for place, mark in enumerate(marks) if mark == "0"]
+    return [index for index, mark in enumerate(marks) if mark == "0"]
 
 
-def _places(batch: wire.OpaqueRecordBatch) -> Sequence[int]:
+def _deltas(batch: wire.OpaqueRecordBatch) -> Sequence[int]:
     return batch.offset_deltas[:] or range(batch.record_count)
 
 
-def _kept_indexes(places: Sequence[int], removed: int) -> list[int]:
-    marks = f"{removed:b}"[::-1].ljust(places[-1] + 1 if places else 0, "0")
-    return [index for index, place in enumerate(places) if marks[place] == "0"]
+def _kept_indexes(deltas: Sequence[int], removed: int) -> list[int]:
+    marks = f"{removed:b}"[::-1].ljust(deltas[-1] + 1 if deltas else 0, "0")
+    return [index for index, delta in enumerate(deltas) if marks[delta] == "0"]

@@ -9,7 +9,7 @@ import click
 
 from node.cli.completion import complete_exchange, complete_queue, complete_topic
 from node.cli.framework import option
-from node.cli.framework.given_names import queue_place
+from node.cli.framework.given_names import resolve_queue
 from node.cli.framework.listings import contains_option, limited
 from node.cli.framework.namespaces import listed_namespace_option
 from node.cli.framework.numbers import Milliseconds, limit_option
@@ -52,7 +52,7 @@ def command(
     if sum(resource is not None for resource in resources) > 1:
         raise click.UsageError("give at most one of QUEUE, --topic, --exchange and --mqtt")
     if queue is not None:
-        namespace, filters["queue"] = queue_place(queue, namespace or "default")
+        namespace, filters["queue"] = resolve_queue(queue, namespace or "default")
     if mqtt:
         filters["scope"] = pb.EVENT_SCOPE_MQTT
     since = filters.pop("since")
@@ -80,7 +80,7 @@ def show_events_of(**resource: str) -> None:
 def _row(event: pb.Event) -> dict[str, Any]:
     row = as_dict(event)
     name = event.name or ("''" if event.scope == pb.EVENT_SCOPE_EXCHANGE else "")
-    place = "/".join(filter(None, (shown_name(event.namespace), name)))
+    location = "/".join(filter(None, (shown_name(event.namespace), name)))
     connection = " ".join(filter(None, (event.protocol, event.host)))
     notes = [event.detail]
     if event.recent_keys:
@@ -90,7 +90,7 @@ def _row(event: pb.Event) -> dict[str, Any]:
     return row | {
         "time": shown_time(event.at_ms),
         "event": event.operation + (f" ({event.count:,} times)" if event.count > 1 else ""),
-        "subject": f"{row['scope'].lower()} {place}".strip(),
+        "subject": f"{row['scope'].lower()} {location}".strip(),
         "by": (event.principal or "the broker") + (f" ({connection})" if connection else ""),
         "detail": "; ".join(filter(None, notes)),
     }

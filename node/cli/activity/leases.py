@@ -9,7 +9,7 @@ import click
 from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import change, current_output, parse_place, run
+from node.cli.framework.session import change, current_output, parse_number_pair, run
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -56,7 +56,7 @@ def release(topic: str, subscription: str, leases: tuple[str, ...], session_id: 
     """
     if not leases and not session_id:
         raise click.UsageError("give leases as PARTITION:LEASE, or --session")
-    wanted = [parse_place(lease, form="PARTITION:LEASE") for lease in leases]
+    wanted = [parse_number_pair(lease, form="PARTITION:LEASE") for lease in leases]
 
     async def work(client: Client) -> int:
         return await client.admin.release_leases(topic, subscription, wanted, session_id=session_id)

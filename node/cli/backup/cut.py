@@ -2,7 +2,6 @@
 
 A *capture* is a snapshot of one partition, which its leader keeps while it is copied. A *letter* is
 a dead letter, or a redriven one, that moves between partitions. A *hold* delays letters or commits.
-A *place* is the id of a partition.
 
 Partitions are captured at different times. A dead letter would be lost if it reached its new
 partition after that one's capture, and left its old partition before that one's. Redrives and retry

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from cluster.controller.model import Counters
 from node.api.auth.deny_rules import DenyRules, unreadable_patterns
-from node.api.auth.forwards import forwards_of, topic_place
+from node.api.auth.forwards import forwards_of, topic_endpoint
 from node.api.auth.routed_denies import RoutedDenies
 from node.base.work.steps import completed
 from node.cli.backup.calls import ClusterCatalog
@@ -43,7 +43,7 @@ def add_denied_sources(
     routed = RoutedDenies(catalog)
     rules = DenyRules(catalog, denies)
     for topic in topics:
-        sources = completed(routed.inherited_sources(rules, topic_place(topic.name)))
+        sources = completed(routed.inherited_sources(rules, topic_endpoint(topic.name)))
         topic.denied_sources[:] = merged_sources(topic.denied_sources, sources)
 
 

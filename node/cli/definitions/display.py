@@ -22,8 +22,8 @@ _NEVER_EXPORTED = "credentials, management tags, exclusive queues and the config
 
 
 def label(item: Item) -> str:
-    place = "" if item.namespace in ("", "default") else f" in {item.namespace}"
-    return shown(f"{item.kind} {item.name}{place}")
+    suffix = "" if item.namespace in ("", "default") else f" in {item.namespace}"
+    return shown(f"{item.kind} {item.name}{suffix}")
 
 
 def omission_comments(omitted: Iterable[Item]) -> str:

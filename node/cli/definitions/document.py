@@ -275,8 +275,8 @@ def _syntax_error(error: Any, text: str) -> InvalidDefinitions:
     line = "".join(text.splitlines()[mark.line : mark.line + 1])  # It is empty past the last line.
     hint = "; indent with spaces, not tabs" if line.lstrip(" ").startswith("\t") else ""
     problem = ", ".join(filter(None, (error.context, error.problem)))
-    place = f"line {mark.line + 1}, column {mark.column + 1}"
-    return InvalidDefinitions(f"{place}: {problem}{hint}")
+    location = f"line {mark.line + 1}, column {mark.column + 1}"
+    return InvalidDefinitions(f"{location}: {problem}{hint}")
 
 
 def _decoded(data: bytes) -> str:

@@ -126,8 +126,8 @@ def read_subscription(fields: Fields) -> Resource:
 
 
 def write_subscription(resource: Resource) -> Document:
-    place = {"name": resource.subscription} | named_topic(resource.topic, "topic")
-    return place | written(resource.delivery)
+    identity = {"name": resource.subscription} | named_topic(resource.topic, "topic")
+    return identity | written(resource.delivery)
 
 
 def _completed(fields: Fields, resource: Resource) -> Resource:

@@ -103,7 +103,7 @@ class DefinitionsSource:
         planner = Planner(is_dry_run=True, may_lose=lambda _item: True, on_progress=progress)
         outcome = await self._run(client, planner, None)
         for item, text in (await refused_changes(client, planner)).items():
-            outcome.problems.append(f"{self._place(item)}: {text}")
+            outcome.problems.append(f"{self._location(item)}: {text}")
         return outcome
 
     async def apply(
@@ -146,7 +146,7 @@ class DefinitionsSource:
         ]
         for item, error in refusals:
             advice = error.advice if isinstance(error, Conflict) else ""
-            outcome.problems.append(f"{self._place(item)}: {error} {advice}".strip())
+            outcome.problems.append(f"{self._location(item)}: {error} {advice}".strip())
         for item, reason in sorted(run.removals.kept.items()):
             if self._prunes or item.kind == "acl":
                 outcome.notes.append(f"{label(item)}: it is kept, because {reason}")
@@ -158,7 +158,7 @@ class DefinitionsSource:
             outcome.notes.append(text)
         return outcome
 
-    def _place(self, item: Item) -> str:
+    def _location(self, item: Item) -> str:
         file = self._content
         if isinstance(file, Definitions) and item in file.lines:
             return f"{self._name}: line {file.lines[item]}: {label(item)}"

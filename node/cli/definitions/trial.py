@@ -24,8 +24,8 @@ async def refused_changes(client: Client, planner: Planner) -> dict[Item, str]:
         request = CheckCallsRequest(calls=[call for _, call in batch], effects=effects)
         response = await client.admin._call(CHECK_CALLS, request)
         effects = response.effects
-        for place, text in sorted(response.refusals.items()):
-            item, _ = batch[place]
+        for index, text in sorted(response.refusals.items()):
+            item, _ = batch[index]
             refusals[item] = text
     return refusals
 

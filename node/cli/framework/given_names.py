@@ -126,9 +126,9 @@ class _ResolvingCallback:
             typed = next(topics, None)
             if isinstance(typed, str):
                 # The name may be that of a queue in another topic. If so, run the command there.
-                place = _place_of_queue(failure, typed, given)
-                if place is not None:
-                    return self._callback(**{**resolved, **place})
+                queue_name = _queue_arguments(failure, typed, given)
+                if queue_name is not None:
+                    return self._callback(**{**resolved, **queue_name})
                 _explain(failure, typed, given)
             raise
 
@@ -212,13 +212,13 @@ def _is_subscription_implied(given: dict[str, Any]) -> bool:
     return source is click.core.ParameterSource.DEFAULT and bool(given["subscription"])
 
 
-def _place_of_queue(
+def _queue_arguments(
     failure: failures.CommandFailed, typed: str, given: dict[str, Any]
 ) -> dict[str, str] | None:
     """Finds a queue that is not stored under its own name, such as that of a virtual topic."""
 
     async def find(client: Client) -> dict[str, str] | None:
-        for namespace, name in _places(typed):
+        for namespace, name in _candidates(typed):
             for queue in await client.routing.list_queues(namespace=namespace, names=[name]):
                 if queue.name == name and queue.topic:
                     return {"topic": queue.topic, "subscription": queue.subscription}
@@ -231,32 +231,32 @@ def _place_of_queue(
     return None
 
 
-def queue_place(typed: str, namespace: str) -> tuple[str, str]:
+def resolve_queue(typed: str, namespace: str) -> tuple[str, str]:
     """Returns the namespace and the name of a queue that may be given as NAMESPACE/NAME."""
 
     async def find(client: Client) -> tuple[str, str] | None:
-        for space, name in _places(typed):
+        for space, name in _candidates(typed):
             queues = await client.routing.list_queues(namespace=space, names=[name])
             if any(queue.name == name for queue in queues):
                 return space, name
-        for space, name in _places(typed):  # It may have been deleted.
+        for space, name in _candidates(typed):  # It may have been deleted.
             if await client.admin.list_events(namespace=space, queue=name, limit=1):
                 return space, name
         return None
 
     source = click.get_current_context().get_parameter_source("namespace")
-    is_ambiguous = source is click.core.ParameterSource.DEFAULT and len(_places(typed)) > 1
-    place = _look_up(find) if is_ambiguous else None
-    return place or (namespace, typed)
+    is_ambiguous = source is click.core.ParameterSource.DEFAULT and len(_candidates(typed)) > 1
+    queue_name = _look_up(find) if is_ambiguous else None
+    return queue_name or (namespace, typed)
 
 
-def _places(typed: str) -> list[tuple[str, str]]:
+def _candidates(typed: str) -> list[tuple[str, str]]:
     """Returns the namespaces and names that the name of a queue or an exchange may stand for."""
-    places = [("default", typed)]
+    candidates = [("default", typed)]
     namespace, _, name = typed.partition("/")
     if name and is_short_name(namespace):
-        places.append((namespace, name))
-    return places
+        candidates.append((namespace, name))
+    return candidates
 
 
 def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any]) -> None:
@@ -272,7 +272,7 @@ def _explain(failure: failures.CommandFailed, typed: str, given: dict[str, Any])
 
 
 async def _other_meaning(typed: str, client: Client) -> str | None:
-    for namespace, name in _places(typed):
+    for namespace, name in _candidates(typed):
         queues = await client.routing.list_queues(namespace=namespace, names=[name])
         if any(queue.name == name and not queue.topic for queue in queues):
             return "it is an exclusive queue, which has no topic. See `quorumq queue describe`"

@@ -181,7 +181,7 @@ def parse_pairs(pairs: tuple[str, ...], *, option: str) -> list[tuple[str, str]]
     return parsed
 
 
-def parse_place(text: str, *, form: str) -> tuple[int, int]:
+def parse_number_pair(text: str, *, form: str) -> tuple[int, int]:
     """Parses PARTITION:NUMBER. Raises click.BadParameter."""
     partition, _, number = text.partition(":")
     if not (partition.isdecimal() and number.isdecimal()):

@@ -327,7 +327,9 @@ def _redrive_or_purge(
     if filters["subscription"] is not None and filters["topic"] is None:
         raise click.UsageError("--subscription needs --topic: each topic has its own")
     key = filters["key"]
-    records = [session.parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
+    records = [
+        session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
+    ]
     _confirm_move(dead_letter_topic, discard=discard, yes=yes or dry_run)
 
     async def start(client: Client) -> pb.Operation:

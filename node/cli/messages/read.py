@@ -162,8 +162,8 @@ def _value_line(record: Record | ConsumedRecord) -> bytes:
 
 
 def _table_line(record: Record | ConsumedRecord) -> bytes:
-    place = f"{record.partition}:{record.offset}"
-    return f"{place}\t{shown(record.key)}\t{shown(readable_value(record))}".encode()
+    location = f"{record.partition}:{record.offset}"
+    return f"{location}\t{shown(record.key)}\t{shown(readable_value(record))}".encode()
 
 
 def _json_line(record: Record | ConsumedRecord) -> bytes:

@@ -12,7 +12,7 @@ from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
-from node.cli.framework.session import change, current_output, parse_place, run
+from node.cli.framework.session import change, current_output, parse_number_pair, run
 from node.cli.messages.read import readable_value, start_option
 from node.cli.resources.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
@@ -138,12 +138,12 @@ def _browsed_dict(browsed: pb.BrowsedRecord) -> dict[str, Any]:
 
 @command.command("cancel")
 @subscription_arguments
-@click.argument("places", nargs=-1, metavar="[PARTITION:OFFSET]...")
+@click.argument("positions", nargs=-1, metavar="[PARTITION:OFFSET]...")
 @option.repeated("--dedup-id", "dedup_ids", help="Cancel the record with this dedup_id.")
 def cancel(
     topic: str,
     subscription: str,
-    places: tuple[str, ...],
+    positions: tuple[str, ...],
     dedup_ids: tuple[str, ...],
 ) -> int:
     """Cancel delivery of records in a queue subscription.
@@ -151,9 +151,9 @@ def cancel(
     The records remain in the topic for other subscriptions and readers. A consumer that is already
     processing one is not interrupted. The exit code is 3 if a record was not found.
     """
-    if not places and not dedup_ids:
+    if not positions and not dedup_ids:
         raise click.UsageError("give records as PARTITION:OFFSET, or --dedup-id")
-    wanted = [parse_place(place, form="PARTITION:OFFSET") for place in places]
+    wanted = [parse_number_pair(position, form="PARTITION:OFFSET") for position in positions]
 
     async def work(client: Client) -> list[pb.CancelResult]:
         return await client.admin.cancel_records(topic, subscription, wanted, dedup_ids=dedup_ids)

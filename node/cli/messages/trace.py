@@ -11,7 +11,7 @@ from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import current_output, parse_place, run
+from node.cli.framework.session import current_output, parse_number_pair, run
 from node.cli.messages.trace_text import trace_lines
 from quorumq.v1 import admin_pb2 as pb
 
@@ -51,7 +51,7 @@ def command(
     if position is not None:
         if partition is not None or given["page_token"]:
             raise click.UsageError("--partition and --page-token are only for searches")
-        partition, offset = parse_place(position, form="PARTITION:OFFSET")
+        partition, offset = parse_number_pair(position, form="PARTITION:OFFSET")
     given["key"] = None if key is None else os.fsencode(key)
     given["subscription"] = given["subscription"] or ""
     given["max_matches"] = count

@@ -124,8 +124,8 @@ def _print_findings(report: ImportReport, level: str, heading: str) -> None:
         print(heading)
     for (problem, advice), found in groups.items():
         for one in found[:_NAMES_SHOWN]:
-            place = f" in {shown(one.vhost)}" if one.vhost else ""
-            print(f"  {one.kind} {shown(one.name)}{place}")
+            suffix = f" in {shown(one.vhost)}" if one.vhost else ""
+            print(f"  {one.kind} {shown(one.name)}{suffix}")
         if len(found) > _NAMES_SHOWN:
             print(f"  and {len(found) - _NAMES_SHOWN:,} more, which -o json lists")
         print(f"      {shown(f'{problem} {advice}'.strip())}")

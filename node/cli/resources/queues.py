@@ -14,7 +14,7 @@ from node.cli.activity.events import show_events_of
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
-from node.cli.framework.given_names import queue_place
+from node.cli.framework.given_names import resolve_queue
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import confirm_deletion
 from node.cli.framework.listings import contains_option, limit_option, limited
@@ -55,7 +55,7 @@ _UNLISTED_SETTINGS = (
     "default_delivery_limit",
     "high_priority_from",
 )
-_PLACE_OPTIONS = ("namespace", "partitions", "replication_factor", "placement")
+_PLACEMENT_OPTIONS = ("namespace", "partitions", "replication_factor", "placement")
 _INT64_MAX = (1 << 63) - 1
 _UINT32 = click.IntRange(0, (1 << 32) - 1)
 
@@ -186,21 +186,23 @@ def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) ->
     """Create a queue. Succeeds if a queue with the same settings already exists."""
     if policy and no_policy:
         raise click.UsageError("--policy cannot be used with --no-policy")
-    place = {key: given.pop(key) for key in _PLACE_OPTIONS}
+    placement = {key: given.pop(key) for key in _PLACEMENT_OPTIONS}
     config = pb.QueueConfig(**settings_given(pb.QueueConfig, (), given))
     overrides = None
     if policy or no_policy:
         overrides = pb.QueueConfig(**settings_given(pb.QueueConfig, policy, {}, option="--policy"))
 
     declared = change(
-        lambda client: client.routing.declare_queue(name, config=config, policy=overrides, **place)
+        lambda client: client.routing.declare_queue(
+            name, config=config, policy=overrides, **placement
+        )
     )
     _show(declared.queue, EffectiveSettings())
-    warn_if_placed_otherwise(place["placement"], declared.queue.shared)
+    warn_if_placed_otherwise(placement["placement"], declared.queue.shared)
     if config.dead_letter_strategy:
         settings = run(
             lambda client: client.policies.get_effective_settings(
-                queue=name, namespace=place["namespace"]
+                queue=name, namespace=placement["namespace"]
             )
         )
         for warning in settings.warnings:
@@ -258,7 +260,7 @@ def describe(name: str, namespace: str) -> None:
 
     Without --namespace, NAME may be NAMESPACE/NAME unless the default namespace has such a queue.
     """
-    namespace, name = queue_place(name, namespace)
+    namespace, name = resolve_queue(name, namespace)
     queue, effective = describe_with_settings(
         lambda client: client.routing.get_queue(name, namespace=namespace),
         queue=name,

@@ -4,9 +4,9 @@ A letter waits until every queue on its current route has stored it or refused i
 then kept if any has stored it, and dropped otherwise. With the at-least-once strategy no refusal is
 final, and a letter without a route waits too.
 
-A letter's *place* is its position among the dead letters of its source. Sets of letters are
-integers, in which bit n stands for place n. A RoutePlan has the destinations of one attempt, and a
-Transit remembers their answers across attempts. An *obstacle* is an error that makes letters wait.
+Sets of letters are bitmaps of their indexes (transit.py). A RoutePlan has the destinations of one
+attempt, and a Transit remembers their answers across attempts. An *obstacle* is an error that makes
+letters wait.
 
 Replicated queues get their letters through `PartitionCopies`, which recognizes repeats. The others,
 such as exclusive queues, get them *published* like a client's messages.
@@ -70,23 +70,25 @@ class DeadLetterRouter:
     async def _publish(self, plan: RoutePlan, transit: Transit) -> int:
         """Publishes the letters to the queues that need that, such as exclusive ones. Returns the
         bits of those letters."""
-        queues_by_place = _queues_to_publish_to(plan, transit)
-        if not queues_by_place:
+        queues_by_letter = _queues_to_publish_to(plan, transit)
+        if not queues_by_letter:
             return 0
         copies = []
-        for place, receivers in queues_by_place.items():
-            record = plan.letters[place].record
+        for letter_index, receivers in queues_by_letter.items():
+            record = plan.letters[letter_index].record
             copies.append(LetterCopy(record.SerializeToString(), receivers, bool(record.dedup_id)))
         answers = await self.exchanges().copy_letters(plan.namespace, plan.exchange, copies)
-        for (place, receivers), refusals in zip(queues_by_place.items(), answers, strict=True):
+        for (letter_index, receivers), refusals in zip(
+            queues_by_letter.items(), answers, strict=True
+        ):
             for queue in receivers:
                 key = DestinationKey(queue.storage_id)
                 if (refused := refusals.get(queue.storage_id)) is None:
-                    transit.note_stored(key, 1 << place)
+                    transit.note_stored(key, 1 << letter_index)
                 else:
-                    self._note_refusal(plan, transit, key, 1 << place, refused)
+                    self._note_refusal(plan, transit, key, 1 << letter_index, refused)
             await self.copies.spend(RECORD_US * len(receivers))
-        return sum(1 << place for place in queues_by_place)
+        return sum(1 << letter_index for letter_index in queues_by_letter)
 
     def _note_refusal(
         self,
@@ -114,7 +116,7 @@ class DeadLetterRouter:
         self.counters.routed_messages += (routed & ~published).bit_count()
         # Letters that only go to delay queues for a retry, or have expired, are not counted here.
         not_retried = offsets_of(0, routed & ~plan.retried)
-        unexpired = [place for place in not_retried if not plan.letters[place].has_expired]
+        unexpired = [index for index in not_retried if not plan.letters[index].has_expired]
         self.counters.routed_dead_letters += len(unexpired)
         unroutable = outcome.dropped & ~plan.routed
         if unroutable:
@@ -126,8 +128,8 @@ class DeadLetterRouter:
         exchange = plan.catalog.exchange(plan.namespace, plan.exchange) or StoredExchange(
             namespace=plan.namespace, name=plan.exchange, kind=ExchangeKind.DIRECT
         )
-        for place in offsets_of(0, unroutable):
-            self.events.unroutable.at_exchange(exchange, plan.letters[place].record.subject)
+        for letter_index in offsets_of(0, unroutable):
+            self.events.unroutable.at_exchange(exchange, plan.letters[letter_index].record.subject)
 
 
 def _is_final(refused: RequestRefused) -> bool:
@@ -135,7 +137,7 @@ def _is_final(refused: RequestRefused) -> bool:
 
 
 def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[ReceivingQueue]]:
-    """Returns the queues by the place of each letter. Letters with the same queues share a list.
+    """Returns the queues by the index of each letter. Letters with the same queues share a list.
 
     These queues cannot recognize a repeat, which a new leader would send for any letter that still
     waits. A letter is therefore postponed while one of its replicated destinations is unavailable.
@@ -149,12 +151,12 @@ def _queues_to_publish_to(plan: RoutePlan, transit: Transit) -> dict[int, list[R
                 postponed |= bits
         elif bits and destination.queue is not None:
             queues_by_letters.setdefault(bits, []).append(destination.queue)
-    queues_by_place: dict[int, list[ReceivingQueue]] = {}
+    queues_by_letter: dict[int, list[ReceivingQueue]] = {}
     for bits, receivers in queues_by_letters.items():
-        for place in offsets_of(0, bits & ~postponed):
-            earlier = queues_by_place.get(place)
-            queues_by_place[place] = receivers if earlier is None else earlier + receivers
-    return dict(sorted(queues_by_place.items()))
+        for letter_index in offsets_of(0, bits & ~postponed):
+            earlier = queues_by_letter.get(letter_index)
+            queues_by_letter[letter_index] = receivers if earlier is None else earlier + receivers
+    return dict(sorted(queues_by_letter.items()))
 
 
 def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:

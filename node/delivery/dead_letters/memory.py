@@ -166,7 +166,7 @@ class MemoryLetters:
         namespace, route = key
         sizes = (entry.size - _RECORD_OVERHEAD_BYTES for entry in pending)
         count = batch_length(sizes, BATCH_RECORDS, BATCH_BYTES)
-        batch = {place: pending.popleft() for place in range(count)}
+        batch = {letter_index: pending.popleft() for letter_index in range(count)}
         source = f"{self._process} to {route.exchange!r} with {route.routing_key!r}"
         origin = DeadLetterOrigin(source, 0, "", self._next_number)
         self._next_number += count
@@ -175,11 +175,11 @@ class MemoryLetters:
         while True:
             outcome = await self._attempt(namespace, route, batch, origin, transit)
             # In an outcome, bit n stands for `batch[n]`.
-            for place in offsets_of(0, outcome.kept | outcome.dropped):
-                ended = batch.pop(place)
+            for letter_index in offsets_of(0, outcome.kept | outcome.dropped):
+                ended = batch.pop(letter_index)
                 self._pending_bytes -= ended.size
                 if ended.on_end is not None:
-                    was_kept = bool(outcome.kept & (1 << place))
+                    was_kept = bool(outcome.kept & (1 << letter_index))
                     ended.on_end(was_kept)
             if outcome.obstacle is None:
                 self.wait_reasons.pop(key, None)
@@ -202,15 +202,17 @@ class MemoryLetters:
     ) -> Outcome:
         catalog = self.router.catalog
         version = catalog.counters.machine_version
-        letters = {place: entry.letter for place, entry in batch.items()}
+        letters = {letter_index: entry.letter for letter_index, entry in batch.items()}
         plan = RoutePlan(catalog, namespace, route.exchange, letters, version)
         plan.uses_publisher = version < features.ROUTED_LETTERS
         transit.obstacles.clear()
         former_sources: dict[str, int] = {}
         if route.exchange or route.routing_key:  # Denies follow no route that leads to all queues.
-            for place, entry in batch.items():
+            for letter_index, entry in batch.items():
                 if entry.catalog_version != catalog.version:
-                    former_sources[entry.queue] = former_sources.get(entry.queue, 0) | 1 << place
+                    former_sources[entry.queue] = (
+                        former_sources.get(entry.queue, 0) | 1 << letter_index
+                    )
         try:
             await self.exchanges.resolve(plan, former_sources)
             return await self.exchanges.route(plan, origin, transit)

@@ -281,10 +281,10 @@ class _QueueMover:
         else:
             self._pass.has_ended = True
 
-    def _skip(self, place: int, blocked: int) -> None:
-        """Passes the `blocked` letters from this place on, up to the first one that may move."""
-        count = first_bit(~(blocked | self._transit.gone) >> place)
-        skipped = blocked & run_bits(place, count)
+    def _skip(self, letter_index: int, blocked: int) -> None:
+        """Passes the `blocked` letters from this index on, up to the first one that may move."""
+        count = first_bit(~(blocked | self._transit.gone) >> letter_index)
+        skipped = blocked & run_bits(letter_index, count)
         is_unroutable = skipped & self._transit.unroutable
         obstacle = self._transit.no_route if is_unroutable else None
         self._advance(Outcome(waiting=skipped, obstacle=obstacle))
@@ -384,7 +384,7 @@ class _QueueMover:
         """Moves the due records of a holding queue. They wait while a queue is full."""
         topic = await self._node.router.topic(name, None, Deadline(_ASK_TIMEOUT_S))
         letters = await self._converted(batch, origin, due_message)
-        bits = sum(1 << place for place in letters)
+        bits = sum(1 << letter_index for letter_index in letters)
         key = DestinationKey(topic.topic_id)
         version = self._leader.queue.context.machine_version
         plan = RoutePlan(self._catalog, namespace_of(name), DEFAULT_EXCHANGE, letters, version)
@@ -427,7 +427,7 @@ class _QueueMover:
         plan = RoutePlan(self._catalog, namespace, route.exchange, letters, machine.machine_version)
         plan.is_at_least_once = settings.is_at_least_once(machine.machine_version)
         plan.uses_publisher = bool(unnumbered)
-        former_sources = {queue: sum(1 << place for place in letters)} if route.end_number else {}
+        former_sources = {queue: sum(1 << index for index in letters)} if route.end_number else {}
         await self._node.exchanges.resolve(plan, former_sources)
         if plan.is_at_least_once and plan.machine_version >= features.OWED_LETTERS:
             return await self._route_at_least_once(plan, route, origin)

@@ -1,8 +1,7 @@
 """Stores a batch of routed dead letters in the partitions of its replicated destinations.
 
-A letter's *place* is its position among the dead letters of its source. Sets of letters are
-integers, in which bit n stands for place n. The `origin` numbers the letters, so that a partition
-ignores a repeat. A `Transit` remembers the destinations' answers across attempts.
+Sets of letters are bitmaps of their indexes (transit.py). The `origin` numbers the letters, so that
+a partition ignores a repeat. A `Transit` remembers the destinations' answers across attempts.
 
 Small topics can share one Raft group, their *host*. Partitions that get the same letters in the
 same host are served by one request. Every other partition gets a request of its own.
@@ -84,7 +83,7 @@ class PartitionCopies:
         that full queues have refused."""
         shares = await self._shares(plan, origin, transit)
         records = {
-            place: letter.record.SerializeToString() for place, letter in plan.letters.items()
+            index: letter.record.SerializeToString() for index, letter in plan.letters.items()
         }
         # A wide fan-out passes through `window`, which limits the copies in flight.
         extra_bytes = (len(shares) - 1) * sum(map(len, records.values()))
@@ -214,12 +213,12 @@ def _split_by_partition(
     if bits and topic.partitions == 1:
         return {0: bits}
     shares: dict[int, int] = {}
-    for place in offsets_of(0, bits):
-        record = letters[place].record
+    for letter_index in offsets_of(0, bits):
+        record = letters[letter_index].record
         partition = source_partition % topic.partitions
         if record.HasField("key"):
             partition = partition_of_key(topic, record.key)
-        shares[partition] = shares.get(partition, 0) | 1 << place
+        shares[partition] = shares.get(partition, 0) | 1 << letter_index
     return shares
 
 
@@ -238,9 +237,9 @@ def _batch_of_letters(
     """Builds a batch of the letters in `bits`. Appending the serialized field `header` to a
     serialized record adds it to that record."""
     copies = []
-    for place in offsets_of(0, bits):
-        is_delayed = (delayed >> place) & 1
-        record = delayed_copy(records[place]) if is_delayed else records[place]
+    for letter_index in offsets_of(0, bits):
+        is_delayed = (delayed >> letter_index) & 1
+        record = delayed_copy(records[letter_index]) if is_delayed else records[letter_index]
         copies.append(record + header)
     return batch_of(copies)
 

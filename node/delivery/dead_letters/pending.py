@@ -164,7 +164,7 @@ def _cancelled(queue: Queue, first: int, count: int) -> int:
     """Returns the bits of the cancelled records. It iterates over the smaller of the two sets."""
     offsets = range(first, first + count)
     candidates = queue.cancelled if len(queue.cancelled) < count else offsets
-    places = [
+    letter_indexes = [
         offset - first for offset in candidates if offset in offsets and offset in queue.cancelled
     ]
-    return bits_at(places, count)
+    return bits_at(letter_indexes, count)

@@ -347,7 +347,7 @@ class Redriver:
                     letter = Letter("", "", local.partition, "")
                 if letter is None or not _is_wanted(wanted, letter, record):
                     continue
-                destination = await self._place(selection, letter, record)
+                destination = await self._destination_of(selection, letter, record)
                 if isinstance(destination, RequestRefused):
                     selection.add_stuck(1, destination)
                     continue
@@ -358,7 +358,7 @@ class Redriver:
             selection.next_offset = _next_candidate(local, selected, selection.next_offset, end)
         return selection
 
-    async def _place(
+    async def _destination_of(
         self, selection: _Selection, letter: Letter, record: records_pb2.Record
     ) -> _Destination | RequestRefused:
         """Returns where a letter goes, or why it stays. Raises RequestRefused like `_queue_of`."""

@@ -1,7 +1,6 @@
 """Resolves the destinations of a batch of dead letters that go through an exchange.
 
-A letter's *place* is its position among the dead letters of its source. Sets of letters are
-integers, in which bit n stands for place n.
+Sets of letters are bitmaps of their indexes (transit.py).
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ class Destination:
 
 @dataclass(slots=True)
 class RoutePlan:
-    """Describes where one attempt sends `letters`, which are keyed by their places (transit.py).
+    """Describes where one attempt sends `letters`, which are keyed by their indexes (transit.py).
 
     `resolve` fills in `destinations` and the three sets of letters after it.
 
@@ -129,7 +128,7 @@ class RoutePlan:
         # is examined only once. `routes` keeps each list alive, so that no id is reused.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         bits_by_route: dict[tuple[int, frozenset[str]], int] = {}
-        for place, letter in self.letters.items():
+        for letter_index, letter in self.letters.items():
             extra_keys = (
                 letter.extra_keys.opened(self.catalog.cluster_id) if letter.extra_keys else ()
             )
@@ -139,7 +138,7 @@ class RoutePlan:
             )
             routes[id(queues)] = queues
             route_key = id(queues), letter.skipped
-            bits_by_route[route_key] = bits_by_route.get(route_key, 0) | (1 << place)
+            bits_by_route[route_key] = bits_by_route.get(route_key, 0) | (1 << letter_index)
         for (route_id, skipped), bits in bits_by_route.items():
             self.bits |= bits
             await exchanges.work.run(self._add_route(routes[route_id], skipped, bits))
@@ -199,13 +198,13 @@ class RoutePlan:
         if not (pattern or settings.filter or settings.selector):
             return bits
         matching = 0
-        for place in offsets_of(0, bits):
-            record = self.letters[place].record
+        for letter_index in offsets_of(0, bits):
+            record = self.letters[letter_index].record
             yield RECORD_US
             if pattern and not matches_subject(pattern, record.subject):
                 continue
             if (yield from predicate_steps(settings.filter, settings.selector, record)):
-                matching |= 1 << place
+                matching |= 1 << letter_index
         return matching
 
     def _is_published(self, topic: Topic) -> bool:

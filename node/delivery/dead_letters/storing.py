@@ -175,8 +175,8 @@ async def _append_command(
     batch = request.batch
     if bits != origin.bits:
         records: Sequence[bytes] = records_of(batch)
-        by_place = dict(zip(offsets_of(0, origin.bits), records, strict=True))
-        batch = batch_of([by_place[place] for place in offsets_of(0, bits)])
+        by_index = dict(zip(offsets_of(0, origin.bits), records, strict=True))
+        batch = batch_of([by_index[letter_index] for letter_index in offsets_of(0, bits)])
     append, _ = await in_turns(ingest_steps(batch, LIMITS, has_producer=False))
     append.origin = replace(origin, bits=bits)
     append.partition_epoch = request.partition_epoch

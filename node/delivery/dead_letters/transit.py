@@ -1,7 +1,7 @@
 """Remembers what the destinations have done with dead letters that are still in their queue.
 
-A letter's *place* is its number less that of the oldest letter of its series. In all `bits`, bit n
-stands for the letter at place n.
+A letter's index is its number less that of the oldest letter of its series. In all `bits`, bit n
+stands for the letter at index n.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Transit:
     """The state of one series of dead letters across attempts, which keeps a destination from being
     asked twice. It is not replicated, since a partition also recognizes a repeat by its number."""
 
-    first_number: int = 0  # of the letter at place 0
+    first_number: int = 0  # of the letter at index 0
     kept: int = 0  # the letters that some destination has stored
     gone: int = 0  # letters that are known to have left their queue
     # The letters that each destination has stored, or refused for good.
@@ -85,8 +85,8 @@ class Transit:
         self.answered[key] = self.answered.get(key, 0) | bits
 
 
-def _shifted(letters: dict[DestinationKey, int], places: int) -> dict[DestinationKey, int]:
-    return {key: bits >> places for key, bits in letters.items() if bits >> places}
+def _shifted(letters: dict[DestinationKey, int], count: int) -> dict[DestinationKey, int]:
+    return {key: bits >> count for key, bits in letters.items() if bits >> count}
 
 
 def wait_reason(refused: RequestRefused) -> str:

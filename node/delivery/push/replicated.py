@@ -163,7 +163,7 @@ class ReplicatedSource:
         """Returns whether the message came through the present session of this source."""
         return self._shared is not None and self._shared.holds(receipt[0].holdings)
 
-    def place_of(self, receipt: Any) -> tuple[int, int]:
+    def partition_and_offset(self, receipt: Any) -> tuple[int, int]:
         lease, offset = receipt
         return lease.holdings.partition, offset
 

@@ -100,7 +100,7 @@ class SettlingSource(Protocol):
         `on_lost` is called, perhaps repeatedly, before a later `flush` returns.
         """
 
-    def place_of(self, receipt: Any) -> tuple[int, int]:
+    def partition_and_offset(self, receipt: Any) -> tuple[int, int]:
         """Returns a partition and a number in it, which all deliveries of the message share."""
 
     def enlist(
@@ -152,7 +152,8 @@ class LeasingSource(Protocol):
 
 
 class ReadOnlySource:
-    """The base of sources that read without leasing. A receipt begins with its `place_of`."""
+    """The base of sources that read without leasing. A receipt begins with its
+    `partition_and_offset`."""
 
     def has_ready(self) -> bool:
         return False
@@ -168,7 +169,7 @@ class ReadOnlySource:
     ) -> None:
         """Has nothing to do."""
 
-    def place_of(self, receipt: tuple[int, ...]) -> tuple[int, int]:
+    def partition_and_offset(self, receipt: tuple[int, ...]) -> tuple[int, int]:
         return receipt[0], receipt[1]
 
     def enlist(

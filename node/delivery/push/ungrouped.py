@@ -135,8 +135,8 @@ class MovableSource:
     def is_standby(self, receiver: PushReceiver) -> bool:
         return self._current.is_standby(receiver)
 
-    def place_of(self, receipt: Any) -> tuple[int, int]:
-        return self._current.place_of(receipt)
+    def partition_and_offset(self, receipt: Any) -> tuple[int, int]:
+        return self._current.partition_and_offset(receipt)
 
     def settle(
         self,

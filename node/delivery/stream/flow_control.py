@@ -20,11 +20,11 @@ class ReaderFlowControl(FlowControl):
         super().__init__(lagging, local.group_id, connection_id)
         self._store = local.store
         self._readers = readers
-        self._place = local.group_id, connection_id
+        self._reader_key = local.group_id, connection_id
         self._offset = 0
         self._delivered = 0
         self._fetched_at = self._now()
-        readers[self._place] = self
+        readers[self._reader_key] = self
 
     def fetched(self, offset: int, waited_s: float) -> None:
         """Takes a response that begins at `offset` and took `waited_s` to fill."""
@@ -43,7 +43,7 @@ class ReaderFlowControl(FlowControl):
 
     def stop(self) -> None:
         super().stop()
-        del self._readers[self._place]
+        del self._readers[self._reader_key]
 
     def _progress(self) -> tuple[int, int]:
         return self._delivered, max(0, self._store.machine.stable_offset - self._offset)

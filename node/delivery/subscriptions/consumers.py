@@ -10,7 +10,7 @@ from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import after_of, page_size, token_of
 from node.delivery.kafka_groups.locator import CoordinatorLocator, subscription_members
 from node.delivery.subscriptions.consumer_views import RANGES_MAX, ConsumerViews, merge_session
-from node.delivery.subscriptions.partition_pages import partition_page, place_token
+from node.delivery.subscriptions.partition_pages import encode_page_token, partition_page
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -67,7 +67,7 @@ class AdminConsumers:
             if range_count > RANGES_MAX and count:
                 last = leases[count - 1]
                 leases = leases[:count]
-                token = place_token(last.partition, last.lease_id)
+                token = encode_page_token(last.partition, last.lease_id)
                 break
         return pb.ListLeasesResponse(leases=leases, next_page_token=token)
 

@@ -26,7 +26,7 @@ async def partition_page(
     id_of: Callable[[T], int],
 ) -> tuple[list[T], str]:
     """Returns the requested page and the token of the next one. Raises RequestRefused."""
-    first, after = place_of(request.page_token)
+    first, after = decode_page_token(request.page_token)
     named = [request.partition] if request.HasField("partition") else []
     partitions = chosen_partitions(topic, named)
     rest = [partition for partition in partitions if partition >= first]
@@ -45,10 +45,10 @@ async def partition_page(
             if len(items) > room:
                 page += items[:room]
                 # Full before this partition: the next page begins with its first item.
-                return page, place_token(partition, id_of(items[room - 1]) if room else 0)
+                return page, encode_page_token(partition, id_of(items[room - 1]) if room else 0)
             page += items
             if int(next_after or 0):
-                return page, place_token(partition, int(next_after))
+                return page, encode_page_token(partition, int(next_after))
     return page, ""
 
 
@@ -59,13 +59,13 @@ def chosen_partitions(topic: Topic, wanted: Sequence[int]) -> list[int]:
     return sorted(set(wanted) or range(topic.partitions))
 
 
-def place_token(partition: int, after: int) -> str:
+def encode_page_token(partition: int, after: int) -> str:
     """Returns the token of the page that begins after this id in this partition."""
     return token_of(f"{partition}/{after}")
 
 
-def place_of(page_token: str) -> tuple[int, int]:
-    """Decodes a `place_token`. Raises BAD_REQUEST."""
+def decode_page_token(page_token: str) -> tuple[int, int]:
+    """Decodes a `encode_page_token`. Raises BAD_REQUEST."""
     after = after_of(page_token)
     if after is None:
         return 0, 0

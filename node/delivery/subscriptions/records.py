@@ -15,7 +15,7 @@ from node.delivery.queue.leader.registry import view_queue
 from node.delivery.selectors import check_selector
 from node.delivery.subscriptions.browsing import BYTES_MAX, browse
 from node.delivery.subscriptions.consumers import queue_subscription
-from node.delivery.subscriptions.partition_pages import place_of, place_token
+from node.delivery.subscriptions.partition_pages import decode_page_token, encode_page_token
 from node.log.read.offsets import Offsets, check_start
 from node.partition.commands import CancelRecords, PurgeQueue, QueueSought, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
@@ -55,7 +55,7 @@ class AdminRecords:
         if request.selector:
             check_selector("selector", request.selector)
             await self._router.ensure_cluster_version(features.SELECTORS)
-        first_partition, offset = place_of(request.page_token)
+        first_partition, offset = decode_page_token(request.page_token)
         topic, subscription = await queue_subscription(self._access, request, deadline)
         last_partition = topic.partitions - 1
         if request.HasField("partition"):
@@ -77,11 +77,11 @@ class AdminRecords:
             response.records.extend(answer.records)
             offset = int(answer.next_page_token or 0)
             if offset:
-                response.next_page_token = place_token(partition, offset)
+                response.next_page_token = encode_page_token(partition, offset)
                 break
             is_full = len(response.records) == size or response.ByteSize() > BYTES_MAX
             if partition < last_partition and (is_full or not scan_deadline.left_s()):
-                response.next_page_token = place_token(partition + 1, 0)
+                response.next_page_token = encode_page_token(partition + 1, 0)
                 break
         return response
 

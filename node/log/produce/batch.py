@@ -19,7 +19,7 @@ from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
 from node.partition import commands
-from node.partition.append_runs import run_places
+from node.partition.append_runs import dedup_ranges
 from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.metadata.topics.model import Topic
@@ -55,7 +55,7 @@ class CheckState(Enum):
 class BatchParts(NamedTuple):
     """The parts of a batch that cannot be stored by one command."""
 
-    places: Sequence[range]  # the positions of each part's records in the whole batch
+    index_ranges: Sequence[range]  # the positions of each part's records in the whole batch
     data: Sequence[bytes]
 
 
@@ -146,7 +146,7 @@ class ProducedBatch:
             if count > step:
                 return [range(first, min(first + step, count)) for first in range(0, count, step)]
             if not allows_many_ids:
-                return list(run_places(ids))
+                return list(dedup_ranges(ids))
             whole.dedup_ids = tuple(ids)
             if whole.features & COMPRESSED:  # Readers cut the skipped records out.
                 whole.batch = decompressed(bytes(whole.batch))

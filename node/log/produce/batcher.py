@@ -34,7 +34,7 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.work.steps import Steps, in_turns
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.budget import Budget
-from node.log.produce.fan_out_window import FanOutWindow, WindowPlace
+from node.log.produce.fan_out_window import FanOutWindow, WindowTicket
 from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.log.produce.overflow import Overflow, overflow_of
 from node.log.produce.proposing import MEMORY_LIMIT
@@ -134,7 +134,7 @@ class PartitionBatcher:
         self._topic_number = topic_number
         self._partition = partition
         self._producer_ids = ids
-        self._place: WindowPlace | None = None  # in the node's fan-out window
+        self._ticket: WindowTicket | None = None  # in the node's fan-out window
         self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
         self._waiting: deque[PendingRecord] = deque()
         self._is_busy = False  # `_advance` is running, or will be called again
@@ -170,8 +170,8 @@ class PartitionBatcher:
         self._waiting.append(record)
         if record.publication.fan_out is None:
             self._direct_records += 1
-            if self._place is not None and not self._place.admitted.done():
-                self._place.admitted.set_result(None)  # It must not wait for others' copies.
+            if self._ticket is not None and not self._ticket.admitted.done():
+                self._ticket.admitted.set_result(None)  # It must not wait for others' copies.
 
     @property
     def waiting_records(self) -> int:
@@ -241,11 +241,11 @@ class PartitionBatcher:
             topic = self._node.catalog.topic(self._topic_number)
             if topic is None or topic.is_hidden:
                 self.refuse_waiting(topic_deleted())
-            elif self._place is None and not self._direct_records:
+            elif self._ticket is None and not self._direct_records:
                 fan_out = self._waiting[0].publication.fan_out
                 group_id = topic.group_ids[self._partition]
-                self._place = self._node.window.enter(fan_out, group_id, self._next_bytes)
-                self._place.admitted.add_done_callback(lambda _: self._advance())
+                self._ticket = self._node.window.enter(fan_out, group_id, self._next_bytes)
+                self._ticket.admitted.add_done_callback(lambda _: self._advance())
                 return
             elif not self._node.sending_budget.fits(1):
                 self._wait(self._node.sending_budget.given(), self._advance)
@@ -258,7 +258,7 @@ class PartitionBatcher:
         self._become_idle()
 
     def _become_idle(self) -> None:
-        if self._place is not None or self._is_waiting_for_disk:
+        if self._ticket is not None or self._is_waiting_for_disk:
             self._leave_window()
             self._set_waiting_for_disk(False)
         self._is_busy = False
@@ -283,9 +283,9 @@ class PartitionBatcher:
         return min(self.budget.bytes, max(BATCH_BYTES_MAX, first_bytes))
 
     def _leave_window(self) -> None:
-        if self._place is not None:
-            self._node.window.leave(self._place)
-            self._place = None
+        if self._ticket is not None:
+            self._node.window.leave(self._ticket)
+            self._ticket = None
 
     def _set_waiting_for_disk(self, is_waiting: bool) -> None:
         """Occupies the whole budget while the disk is full, so that callers wait for room."""
@@ -323,7 +323,7 @@ class PartitionBatcher:
             shipment = _Shipment(topic, records, data, ingested)
         for record in records:
             publication = record.publication
-            publication.in_flight.add(record.place)
+            publication.in_flight.add(record.request_index)
             if publication.answer_by > shipment.answer_by:
                 shipment.answer_by = publication.answer_by
         shipment.answer_by -= ANSWER_MARGIN_S
@@ -542,7 +542,7 @@ class PartitionBatcher:
     def _put_back(self, *records: PendingRecord) -> None:
         """Returns records that were not stored to the front of the batcher, in this order."""
         for record in reversed(records):
-            record.publication.in_flight.discard(record.place)
+            record.publication.in_flight.discard(record.request_index)
             self._waiting.appendleft(record)
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
@@ -556,7 +556,7 @@ class PartitionBatcher:
         if record.publication.fan_out is None:
             self._direct_records -= 1
         if outcome is not None:
-            record.publication.set_outcome(record.place, outcome)
+            record.publication.set_outcome(record.request_index, outcome)
 
 
 def _can_merge(first: PendingRecord, other: PendingRecord) -> bool:

@@ -32,7 +32,7 @@ def is_wide(queues: int, extra_bytes: int) -> bool:
     return queues > _NARROW_QUEUES_MAX or (queues > 1 and extra_bytes > _NARROW_BYTES_MAX)
 
 
-class WindowPlace:
+class WindowTicket:
     """A batch's ticket for the window. `admitted` is done when the batch may be sent."""
 
     __slots__ = ("admitted", "group_id", "least_weight", "size_of", "timer", "weight")
@@ -55,19 +55,19 @@ class FanOutWindow:
     def __init__(self, has_leader: Callable[[int], bool]) -> None:
         self._has_leader = has_leader
         self._used = 0.0
-        self._waiting: OrderedDict[Hashable, OrderedDict[WindowPlace, None]] = OrderedDict()
+        self._waiting: OrderedDict[Hashable, OrderedDict[WindowTicket, None]] = OrderedDict()
 
     def enter(
         self, fan_out: Hashable, group_id: int, size_of: Callable[[], int], least_weight: float = 1
-    ) -> WindowPlace:
+    ) -> WindowTicket:
         """Queues a batch for admission. `size_of` returns its bytes, which may grow meanwhile.
 
         The caller must `leave`, whether or not it has waited for its admission.
         """
-        place = WindowPlace(group_id, size_of, least_weight)
-        self._waiting.setdefault(fan_out, OrderedDict())[place] = None
+        ticket = WindowTicket(group_id, size_of, least_weight)
+        self._waiting.setdefault(fan_out, OrderedDict())[ticket] = None
         self._admit()
-        return place
+        return ticket
 
     def passing(
         self, fan_out: Hashable, group_id: int, size: int
@@ -93,32 +93,32 @@ class FanOutWindow:
     async def _holding(
         self, fan_out: Hashable, group_id: int, size_of: Callable[[], int], least_weight: float
     ) -> AsyncIterator[None]:
-        place = self.enter(fan_out, group_id, size_of, least_weight)
+        ticket = self.enter(fan_out, group_id, size_of, least_weight)
         try:
-            await place.admitted
+            await ticket.admitted
             yield
         finally:
-            self.leave(place)
+            self.leave(ticket)
 
-    def leave(self, place: WindowPlace) -> None:
-        place.admitted.cancel()
-        if place.timer is not None:
-            place.timer.cancel()
-        self._used -= place.weight
-        place.weight = 0
-        place.timer = None
+    def leave(self, ticket: WindowTicket) -> None:
+        ticket.admitted.cancel()
+        if ticket.timer is not None:
+            ticket.timer.cancel()
+        self._used -= ticket.weight
+        ticket.weight = 0
+        ticket.timer = None
         self._admit()
 
     def _admit(self) -> None:
         while self._waiting and self._used < WINDOW_BATCHES:
-            fan_out, places = self._waiting.popitem(last=False)
-            place, _ = places.popitem(last=False)
-            if places:
-                self._waiting[fan_out] = places
-            if place.admitted.done():
+            fan_out, tickets = self._waiting.popitem(last=False)
+            ticket, _ = tickets.popitem(last=False)
+            if tickets:
+                self._waiting[fan_out] = tickets
+            if ticket.admitted.done():
                 continue
-            if self._has_leader(place.group_id):
-                place.weight = place.least_weight + place.size_of() // _BATCH_BYTES
-                self._used += place.weight
-                place.timer = asyncio.get_running_loop().call_later(_HELD_S, self.leave, place)
-            place.admitted.set_result(None)
+            if self._has_leader(ticket.group_id):
+                ticket.weight = ticket.least_weight + ticket.size_of() // _BATCH_BYTES
+                self._used += ticket.weight
+                ticket.timer = asyncio.get_running_loop().call_later(_HELD_S, self.leave, ticket)
+            ticket.admitted.set_result(None)

@@ -67,7 +67,7 @@ _Reply = Appended | AppendedInPart | CommandRefused
 class _Copy:
     """A validated batch for one topic. It is left out of the entry unless it gets a `command`."""
 
-    place: int  # the index in the request
+    request_index: int
     number: int  # of the topic
     group_id: int
     append: Append
@@ -173,17 +173,17 @@ class GroupAppender:
         batches = request.batches[:]  # Each access to the request would copy a batch.
         copies = []
         targets = enumerate(zip(request.numbers, request.batch_places, strict=True))
-        async for place, (number, batch_place) in PacedItems(targets, _TOPICS_PER_STEP):
+        async for request_index, (number, batch_index) in PacedItems(targets, _TOPICS_PER_STEP):
             topic = self._catalog.topic(number)
             group_id = instance_id(number, host.partition)
             if topic is None or topic.group_ids[0] != group_id:
                 continue
-            key = batch_place, topic.settings
+            key = batch_index, topic.settings
             if key not in checked:
-                checked[key] = await check(topic, batches[batch_place])
+                checked[key] = await check(topic, batches[batch_index])
             if (append := checked[key]) is not None:
                 own_append = Append(*_fields_of(append))  # Each topic sets its stamp and leases.
-                copies.append(_Copy(place, number, group_id, own_append))
+                copies.append(_Copy(request_index, number, group_id, own_append))
         return _in_transaction(request, copies) if request.transaction else copies
 
     async def _check(self, topic: Topic, data: bytes) -> Append | None:
@@ -338,7 +338,7 @@ def _propose(
 ) -> asyncio.Future[object]:
     omitted = (1 << len(request.numbers)) - 1  # a bit for each copy that the entry lacks
     for copy in copies:
-        omitted ^= 1 << copy.place
+        omitted ^= 1 << copy.request_index
     stamp = host.store.stamp()
     receipt = pb.CopiesReceipt(
         producer_id=request.producer_id,

@@ -287,14 +287,18 @@ class GroupBatcher:
 
     async def _send(self, host_id: int, backlogs: list[_Backlog]) -> set[int]:
         """Returns the indexes of unstored `backlogs`. Any exception leaves the outcome unknown."""
-        places: dict[_Batch, int] = {}
-        batch_places = [places.setdefault(backlog.sent, len(places)) for backlog in backlogs]
-        batches = [batch_of([data for one in batch for data in one.records]) for batch in places]
+        index_by_batch: dict[_Batch, int] = {}
+        batch_indexes = [
+            index_by_batch.setdefault(backlog.sent, len(index_by_batch)) for backlog in backlogs
+        ]
+        batches = [
+            batch_of([data for one in batch for data in one.records]) for batch in index_by_batch
+        ]
         numbers = [backlog.number for backlog in backlogs]
         request = pb.AppendCopiesRequest(
-            batches=batches, numbers=numbers, batch_places=batch_places
+            batches=batches, numbers=numbers, batch_places=batch_indexes
         )
-        sent = [copies for batch in places for copies in batch]
+        sent = [copies for batch in index_by_batch for copies in batch]
         answer_by = max([copies.answer_by for copies in sent]) - ANSWER_MARGIN_S
         deadline = Deadline(answer_by - asyncio.get_running_loop().time())
         size = sum(map(len, batches))

@@ -34,8 +34,7 @@ from quorumq.v1.errors_pb2 import REASON_STALE_PARTITIONS
 class KeyedRequest:
     """Holds one request. `topic` has the slot map that routed its `shares`.
 
-    A place is the position of a record in the request. `outcomes` are final, and the records at
-    the `stale` places have to be routed again.
+    `outcomes` are final, and the records at the `stale` indexes have to be routed again.
 
     A request is *under way* until all its shares are finished. If some records are stale by then,
     it is *suspended*, which `timer` shows, until a newer slot map puts it under way again or the
@@ -56,26 +55,28 @@ class KeyedRequest:
     stale: list[int] = field(default_factory=list)
     timer: asyncio.TimerHandle | None = None  # set while it waits for a newer slot map
 
-    def answered(self, places: Sequence[int], response: wire.ProduceResponse) -> None:
+    def answered(self, request_indexes: Sequence[int], response: wire.ProduceResponse) -> None:
         """Records a share's response. Records with dedup ids are checked one by one, so a share
         may be stale in part."""
         self.unanswered -= 1
         if response.error.reason == REASON_STALE_PARTITIONS:
-            self.stale += places
+            self.stale += request_indexes
             return
         if any(result.error.reason == REASON_STALE_PARTITIONS for result in response.results):
-            results = dict(zip(places, response.results, strict=True))
-            stale = [p for p in places if results[p].error.reason == REASON_STALE_PARTITIONS]
+            results = dict(zip(request_indexes, response.results, strict=True))
+            stale = [
+                p for p in request_indexes if results[p].error.reason == REASON_STALE_PARTITIONS
+            ]
             self.stale += stale
-            for place in stale:
-                del results[place]
-            places = list(results)
+            for request_index in stale:
+                del results[request_index]
+            request_indexes = list(results)
             response = wire.ProduceResponse(
                 partition=response.partition,
                 results=results.values(),
                 duplicate=all(result.duplicate for result in results.values()),
             )
-        self.outcomes.append((places, response))
+        self.outcomes.append((request_indexes, response))
 
 
 class KeyedShares(list[ProducedBatch]):
@@ -145,7 +146,7 @@ class KeyedRequests:
         try:
             if stale:
                 records = records_of(bytes(batch))
-                batch = batch_of([records[place] for place in stale])
+                batch = batch_of([records[request_index] for request_index in stale])
             shares = shares or completed(self.splitting(topic, batch))
         except Exception as error:
             raise refused_of(error) from error
@@ -159,15 +160,16 @@ class KeyedRequests:
                 group_id=topic.group_ids[share.partition],
                 batch=share.batch,
                 size=len(share.batch),
-                # The places of a second split count only the stale records, and are mapped back.
+                # The indexes of a second split count only the stale records, and are mapped back.
                 answer=partial(
-                    request.answered, [stale[n] for n in share.places] if stale else share.places
+                    request.answered,
+                    [stale[n] for n in share.request_indexes] if stale else share.request_indexes,
                 ),
                 finished=partial(self._share_finished, request),
                 begun_at=request.begun_at,
                 answer_by=request.answer_by,
                 request_id=request.request_id,
-                result_count=len(share.places),
+                result_count=len(share.request_indexes),
             )
             for share in shares
         )
@@ -262,6 +264,6 @@ class KeyedRequests:
         request.shares = []  # They refer to the request, and would wait for the collector.
         if not request.unanswered:
             outcomes = sorted(request.outcomes, key=lambda outcome: outcome[1].partition)
-            places, responses = zip(*outcomes, strict=True)
-            request.answer(combined_answer(places, responses, request.request_id))
+            request_indexes, responses = zip(*outcomes, strict=True)
+            request.answer(combined_answer(request_indexes, responses, request.request_id))
         request.finished()

@@ -19,7 +19,7 @@ from node.base.rpc.errors import THROTTLE_RETRY_MS, ReadOnly, RequestRefused, re
 from node.base.work.steps import Steps, completed
 from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedBatch
 from node.log.produce.send_context import SendContext
-from node.partition.append_runs import run_places
+from node.partition.append_runs import dedup_ranges
 from node.partition.commands import Append
 from node.store.metadata.partition_router import SMALL_PARTITION_SHARE
 from node.store.replica import codec
@@ -88,10 +88,10 @@ def _validate(
     batch: ProducedBatch, check: PacedCheck, version: int, resume: Callable[[], None]
 ) -> Steps[None]:
     try:
-        places = yield from batch.check(version)
-        if places:
-            data = yield from divide(batch.batch, places)
-            check.obstacle = BatchParts(places, data)
+        index_ranges = yield from batch.check(version)
+        if index_ranges:
+            data = yield from divide(batch.batch, index_ranges)
+            check.obstacle = BatchParts(index_ranges, data)
     except Exception as error:  # Bugs are logged by refused_of.
         check.obstacle = refused_of(error).error
     if check.state is CheckState.AWAITED:
@@ -119,8 +119,8 @@ def _propose_validated(
         if not append.dedup_ids:
             return refused.error
         # A full queue still confirms duplicates, so each dedup id needs its own answer.
-        places = list(run_places(append.dedup_ids))
-        return BatchParts(places, completed(divide(batch.batch, places)))
+        index_ranges = list(dedup_ranges(append.dedup_ids))
+        return BatchParts(index_ranges, completed(divide(batch.batch, index_ranges)))
     append.grants = store.grants(append) if store.granters else ()
     try:
         return local.group.propose(codec.encode_append(append), append, expected_term=term)

@@ -1,7 +1,4 @@
-"""Tracks the records of one call to the publisher until each has an outcome.
-
-A *place* is the index of a record within its call.
-"""
+"""Tracks the records of one call to the publisher until each has an outcome."""
 
 from __future__ import annotations
 
@@ -74,7 +71,7 @@ class Publication:
         self.waits_for_disk = waits_for_disk
         self.partition_epoch = partition_epoch  # of the slot map that routed the records
         self.answer_by = answer_by
-        self.in_flight: set[int] = set()  # the places of the records that may be stored
+        self.in_flight: set[int] = set()  # the indexes of the records that may be stored
         self.is_over = False
         self._outcomes: list[Outcome | None] = [None] * record_count
         self._missing = record_count
@@ -86,17 +83,19 @@ class Publication:
     def is_withdrawn(self) -> bool:
         return self.submitter is not None and self.submitter.is_withdrawn
 
-    def set_outcome(self, place: int, outcome: Outcome) -> None:
+    def set_outcome(self, request_index: int, outcome: Outcome) -> None:
         if not self.is_over:
-            self._outcomes[place] = outcome
+            self._outcomes[request_index] = outcome
             self._missing -= 1
             if not self._missing:
                 self._end()
 
     def time_out(self) -> None:
-        for place, outcome in enumerate(self._outcomes):
+        for request_index, outcome in enumerate(self._outcomes):
             if outcome is None:
-                self.set_outcome(place, timed_out(may_be_stored=place in self.in_flight))
+                self.set_outcome(
+                    request_index, timed_out(may_be_stored=request_index in self.in_flight)
+                )
 
     async def outcomes(self) -> list[Outcome]:
         answered: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
@@ -188,7 +187,7 @@ class PendingRecord:
     """Holds one serialized record. If `is_alone`, it must not share a batch."""
 
     publication: Publication
-    place: int
+    request_index: int
     data: bytes
     has_dedup_id: bool
     is_alone: bool = False

@@ -153,10 +153,12 @@ class BatchingPublisher:
             batchers = [self._batchers.of_partition(topic, partition)] * len(records)
         self._check_room(batchers, encoded)
         publication = Publication(len(records), deadline.at, topic.partition_epoch, self._timeouts)
-        for place, (batcher, record, data) in enumerate(
+        for request_index, (batcher, record, data) in enumerate(
             zip(batchers, records, encoded, strict=True)
         ):
-            batcher.add(PendingRecord(publication, place, data, has_dedup_id=bool(record.dedup_id)))
+            batcher.add(
+                PendingRecord(publication, request_index, data, has_dedup_id=bool(record.dedup_id))
+            )
         for batcher in dict.fromkeys(batchers):
             batcher.flush()
         return await publication.outcomes()
@@ -215,8 +217,10 @@ class BatchingPublisher:
             fan_out=fan_out,
             submitter=submitter,
         )
-        for place, data in enumerate(encoded):
-            batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
+        for request_index, data in enumerate(encoded):
+            batchers[request_index].add(
+                PendingRecord(publication, request_index, data, has_dedup_id=has_dedup_ids)
+            )
         for batcher in dict.fromkeys(batchers):
             batcher.flush()
         if user:
@@ -288,7 +292,7 @@ class BatchingPublisher:
 
         The refused records of a key are always its last ones, so their order is preserved.
         """
-        while stale := [place for place, outcome in enumerate(outcomes) if _is_stale(outcome)]:
+        while stale := [index for index, outcome in enumerate(outcomes) if _is_stale(outcome)]:
             try:
                 topic = await self._router.next_epoch(topic, deadline)
                 again = await self._publish_once(
@@ -300,8 +304,8 @@ class BatchingPublisher:
                 )
             except RequestRefused as refused:
                 again = [refused] * len(stale)
-            for place, outcome in zip(stale, again, strict=True):
-                outcomes[place] = outcome
+            for request_index, outcome in zip(stale, again, strict=True):
+                outcomes[request_index] = outcome
         return outcomes
 
     # --- giving up -------------------------------------------------------------------------------

@@ -66,7 +66,7 @@ class BatchResponses:
         counters = self._counters
         runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
         ids = append.dedup_ids or (append.dedup_id,)
-        places = []
+        index_ranges = []
         responses = []
         first = 0
         stored = 0
@@ -81,9 +81,9 @@ class BatchResponses:
                     counters.producer_duplicates += 1
             else:
                 responses.append(self.refusal(batch, of_reply(answer).error))
-            places.append(range(first, first + count))
+            index_ranges.append(range(first, first + count))
             first += count
-        return combined_answer(places, responses, batch.request_id), stored
+        return combined_answer(index_ranges, responses, batch.request_id), stored
 
     def _success(
         self, batch: ProducedBatch, appended: Appended, leadership: Leadership

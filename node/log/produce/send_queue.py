@@ -255,8 +255,8 @@ class SendQueue:
                 result.add_done_callback(partial(self._proposal_ended, batch, attempt))
             case pb.Error():
                 self._fail(batch, result)
-            case BatchParts(places, data):
-                self._split(batch, places, data)
+            case BatchParts(index_ranges, data):
+                self._split(batch, index_ranges, data)
             case Delay.PARKED:
                 self._busy_until = batch.begun_at + _BUSY_S
                 return self._send(batch)
@@ -267,10 +267,12 @@ class SendQueue:
                     self._retry_soon()
         return not isinstance(result, Delay)
 
-    def _split(self, batch: ProducedBatch, places: Sequence[range], data: Sequence[bytes]) -> None:
+    def _split(
+        self, batch: ProducedBatch, index_ranges: Sequence[range], data: Sequence[bytes]
+    ) -> None:
         """Replaces a batch with its parts, which succeed or fail independently."""
         whole = SplitAnswer(
-            places, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
+            index_ranges, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
         )
         parts = [
             ProducedBatch(
@@ -280,8 +282,8 @@ class SendQueue:
                 group_id=self.group_id,
                 batch=part,
                 size=len(part),
-                is_paced=number > 0 and len(places[number]) >= _PACED_RECORDS_MIN,
-                producer=sequence_at(batch.producer, places[number].start),
+                is_paced=number > 0 and len(index_ranges[number]) >= _PACED_RECORDS_MIN,
+                producer=sequence_at(batch.producer, index_ranges[number].start),
                 leader_term=batch.leader_term,
                 in_doubt=batch.in_doubt,
                 answer=partial(whole.answered, number),

@@ -1,6 +1,6 @@
 """Builds the response to a produce request that was split into several batches.
 
-A *place* is the index of a record in the request, and a *share* lists the places of one batch.
+A *share* lists the indexes that the records of one batch have in the request.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ _BYTES = [bytes((number,)) for number in range(256)]
 class SplitAnswer:
     """Combines the responses to the batches of one request.
 
-    `places` lists, for each batch, the positions of its records in the request. `answer` is called
+    `indexes` lists, for each batch, the positions of its records in the request. `answer` is called
     when all batches are answered, and `finished` when all are released.
     """
 
     def __init__(
         self,
-        places: Sequence[Sequence[int]],
+        indexes: Sequence[Sequence[int]],
         *,
         request_id: int,
         answer: Answer,
         finished: Callable[[], None],
     ) -> None:
-        self._places = places
+        self._indexes = indexes
         self._request_id = request_id
         self._answer = answer
         self._finished = finished
         self._responses: dict[int, wire.ProduceResponse] = {}
-        self._unfinished = len(places)
+        self._unfinished = len(indexes)
 
     def answered(self, number: int, response: wire.ProduceResponse) -> None:
-        """Records the response to the batch at this index of `places`."""
+        """Records the response to the batch at this index of `indexes`."""
         self._responses[number] = response
-        if len(self._responses) == len(self._places):
-            responses = [self._responses[number] for number in range(len(self._places))]
-            self._answer(combined_answer(self._places, responses, self._request_id))
+        if len(self._responses) == len(self._indexes):
+            responses = [self._responses[number] for number in range(len(self._indexes))]
+            self._answer(combined_answer(self._indexes, responses, self._request_id))
 
     def finished(self) -> None:
         """Records that one batch has been released."""
@@ -61,7 +61,7 @@ def combined_answer(
     error instead: preferably one with an unknown outcome, and then one that is not retriable."""
     # The partition of the request's first record stands for the whole request.
     first = next(
-        response for response, places in zip(responses, shares, strict=True) if places[0] == 0
+        response for response, indexes in zip(responses, shares, strict=True) if indexes[0] == 0
     )
     if all(response.HasField("error") for response in responses):
         combined = wire.ProduceResponse()
@@ -94,14 +94,16 @@ def _with_results(
             joined.ClearField(field)
         return joined
     in_order = [b""] * sum(map(len, shares))
-    for response, places in zip(responses, shares, strict=True):
-        for place, result in zip(places, _encoded_results(response, len(places)), strict=True):
-            in_order[place] = result
+    for response, indexes in zip(responses, shares, strict=True):
+        for request_index, result in zip(
+            indexes, _encoded_results(response, len(indexes)), strict=True
+        ):
+            in_order[request_index] = result
     return wire.ProduceResponse.FromString(b"".join(in_order))
 
 
 def _are_consecutive(shares: Sequence[Sequence[int]]) -> bool:
-    """Returns whether the shares follow each other in the request. Each one's places ascend."""
+    """Returns whether the shares follow each other in the request. Each one's indexes ascend."""
     return all(before[-1] < after[0] for before, after in pairwise(shares))
 
 

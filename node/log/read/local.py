@@ -13,7 +13,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.background.timing import backoff_s
 from node.base.records.batches import pieces
 from node.base.records.compression import COMPRESSED, decompressed
-from node.base.records.sparse import is_dense, places_of, surviving
+from node.base.records.sparse import is_dense, offset_deltas_of, surviving
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import runs
@@ -148,7 +148,8 @@ class LocalSource:
             if first_surviving is None:
                 return []
             row = row._replace(
-                base_offset=row.base_offset + first_surviving, record_count=places_of(batch)[-1] + 1
+                base_offset=row.base_offset + first_surviving,
+                record_count=offset_deltas_of(batch)[-1] + 1,
             )
             first = max(first, row.base_offset)
             end = min(end, row.next_offset)

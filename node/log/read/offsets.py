@@ -278,8 +278,8 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
         if row.append_time_ms < time_ms:
             return None
         time_ms = 0  # Every record matches, whatever its own timestamp is.
-    place = first_created(batch, time_ms, append_time_ms=row.append_time_ms)
-    return None if place is None else row.base_offset + skipped + place
+    delta = first_created(batch, time_ms, append_time_ms=row.append_time_ms)
+    return None if delta is None else row.base_offset + skipped + delta
 
 
 def _stored(store: PartitionStore, offset: int) -> StoredBatch | None:

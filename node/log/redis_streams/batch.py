@@ -120,10 +120,10 @@ class EntryBatch:
         add.SetInParent()
         if self._operands:
             add.modes, add.operands = bytes(self._modes), bytes(self._operands)
-        for rule, first_place, end_place in self._trims:
+        for rule, first_index, end_index in self._trims:
             trim = rule.message()
-            trim.first_place = first_place
-            trim.end_place = end_place
+            trim.first_place = first_index
+            trim.end_place = end_index
             add.trims.append(trim)
         return request
 

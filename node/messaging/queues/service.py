@@ -192,9 +192,9 @@ class NamedQueues:
         infos = [queue.settings() async for queue in PacedItems(replicated, MATCHED_PER_TURN)]
         if with_counts:
             counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
-            for place, answer in enumerate(counted):
+            for index, answer in enumerate(counted):
                 if isinstance(answer, pb.QueueInfo):
-                    infos[place] = answer
+                    infos[index] = answer
         exclusive = [queue for queue in queues if isinstance(queue, ExclusiveQueue)]
         infos += await self.inspector.describe([queue.target for queue in exclusive])
         await self.add_refusals([*replicated, *exclusive], infos, call)

@@ -1,9 +1,9 @@
 """Hands one copy of each routed message to its queues, and collects the outcomes.
 
-A *submission* is the list of messages in one call of `send`, and a *place* is an index into that
-list. Replicated queues are stored in topics; a *target* is a transient queue in a node's memory.
-The generators yield the estimated microseconds of their work, so that `PacedWork` can spread a
-large submission over iterations of the event loop.
+A *submission* is the list of messages in one call of `send`. Replicated queues are stored in
+topics; a *target* is a transient queue in a node's memory. The generators yield the estimated
+microseconds of their work, so that `PacedWork` can spread a large submission over iterations of the
+event loop.
 
 A submission is handed over in three steps:
 
@@ -101,30 +101,30 @@ class _Completion:
     answer_by: float
     user: str
     unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
-    # By place: the number of copies that were dropped without failing their message.
+    # By message index: the number of copies that were dropped without failing their message.
     missing: dict[int, int] = field(default_factory=dict)
-    # By place: why a queue's settings refused such a copy.
+    # By message index: why a queue's settings refused such a copy.
     refused: dict[int, RequestRefused] = field(default_factory=dict)
 
-    def fail(self, place: int, failure: RequestRefused) -> None:
+    def fail(self, message_index: int, failure: RequestRefused) -> None:
         """Keeps a failure that is worth a retry in preference to a final one."""
-        if self.failures[place] is None or failure.is_temporary:
-            self.failures[place] = failure
+        if self.failures[message_index] is None or failure.is_temporary:
+            self.failures[message_index] = failure
 
-    def report(self, place: int, storage_id: str | None, refused: RequestRefused) -> None:
+    def report(self, message_index: int, storage_id: str | None, refused: RequestRefused) -> None:
         if self.sequence.on_refusal is not None:
-            self.sequence.on_refusal(self.messages[place], storage_id, refused)
+            self.sequence.on_refusal(self.messages[message_index], storage_id, refused)
 
-    def miss(self, place: int, refused: RequestRefused | None = None) -> None:
-        self.missing[place] = self.missing.get(place, 0) + 1
+    def miss(self, message_index: int, refused: RequestRefused | None = None) -> None:
+        self.missing[message_index] = self.missing.get(message_index, 0) + 1
         if refused is not None:
-            self.refused[place] = refused
+            self.refused[message_index] = refused
 
-    def queue_deleted(self, place: int) -> None:
-        if self.messages[place].route.is_provisional:
-            self.fail(place, deleted_while_cut_off())
+    def queue_deleted(self, message_index: int) -> None:
+        if self.messages[message_index].route.is_provisional:
+            self.fail(message_index, deleted_while_cut_off())
         else:
-            self.miss(place)
+            self.miss(message_index)
 
     def answer(self) -> None:
         self.unanswered -= 1
@@ -137,11 +137,14 @@ class _Completion:
 
     def _fail_unstored(self) -> Iterator[int]:
         """Fails the refused messages that no queue has stored."""
-        for place, refused in self.refused.items():
-            route, data, _ = self.messages[place]
-            if self.failures[place] is None and self.missing[place] > route.extra_copies:
+        for message_index, refused in self.refused.items():
+            route, data, _ = self.messages[message_index]
+            if (
+                self.failures[message_index] is None
+                and self.missing[message_index] > route.extra_copies
+            ):
                 is_own_fault = not is_valid(data + route.field)
-                self.failures[place] = (
+                self.failures[message_index] = (
                     refused if is_own_fault else RefusedByAll.from_error(refused.error)
                 )
                 yield _CHECK_US + len(data) // BYTES_PER_US
@@ -151,7 +154,7 @@ class _Completion:
 class _Run(NamedTuple):
     """Holds consecutive copies for a queue that have the same options. `size` is their charge."""
 
-    places: list[int]
+    indexes: list[int]
     records: list[bytes]
     size: int
     has_dedup_ids: bool
@@ -167,7 +170,7 @@ class _Run(NamedTuple):
     def _part(self, part: slice) -> _Run:
         records = self.records[part]
         size = sum(map(len, records)) + len(records) * RECORD_OVERHEAD_BYTES
-        return self._replace(places=self.places[part], records=records, size=size)
+        return self._replace(indexes=self.indexes[part], records=records, size=size)
 
 
 class _Share(NamedTuple):
@@ -179,9 +182,10 @@ class _Share(NamedTuple):
 
 @dataclass(slots=True)
 class _Part:
-    """Up to _MESSAGES_PER_STEP messages of a submission, with their serialized copies by place."""
+    """Up to _MESSAGES_PER_STEP messages of a submission, with their serialized copies by message
+    index."""
 
-    places: dict[Route, list[int]] = field(default_factory=dict)
+    indexes: dict[Route, list[int]] = field(default_factory=dict)
     encoded: dict[int, bytes] = field(default_factory=dict)
     delayed: dict[int, bytes] = field(default_factory=dict)  # for queues behind a delayed exchange
     extra_bytes: int = 0  # of all copies but the first of each message
@@ -189,8 +193,8 @@ class _Part:
     def audiences(self) -> Steps[dict[tuple[tuple[Route, bool], ...], list[str]]]:
         """Groups the topic ids by the routes that lead to them, each with or without a delay."""
         ways: dict[str, list[tuple[Route, bool]]] = {}
-        for route in self.places:
-            if len(self.places) == 1 and not route.delayed:
+        for route in self.indexes:
+            if len(self.indexes) == 1 and not route.delayed:
                 return {((route, False),): list(route.topic_ids)}
             for topic_id in route.topic_ids:
                 ways.setdefault(topic_id, []).append((route, topic_id in route.delayed))
@@ -206,18 +210,18 @@ class _Part:
     ) -> list[_Run]:
         """Returns one audience's copies in order. `way` is its key in `audiences`."""
         copies = {
-            place: (self.delayed if is_delayed else self.encoded)[place]
+            message_index: (self.delayed if is_delayed else self.encoded)[message_index]
             for route, is_delayed in way
-            for place in self.places[route]
+            for message_index in self.indexes[route]
         }
         runs = []
         for options, run in groupby(
             sorted(copies), lambda n: (messages[n].has_dedup_id, messages[n].route.partition)
         ):
-            places = list(run)
-            records = [copies[place] for place in places]
+            indexes = list(run)
+            records = [copies[message_index] for message_index in indexes]
             size = sum(map(len, records)) + len(records) * RECORD_OVERHEAD_BYTES
-            runs.append(_Run(places, records, size, *options))
+            runs.append(_Run(indexes, records, size, *options))
         return runs
 
 
@@ -346,8 +350,8 @@ class CopySender:
         for first in range(0, count, _MESSAGES_PER_STEP):
             if first:
                 yield _COPY_US * _MESSAGES_PER_STEP
-            places = range(first, min(first + _MESSAGES_PER_STEP, count))
-            yield from self._hand_over_part(completion, places, submit)
+            indexes = range(first, min(first + _MESSAGES_PER_STEP, count))
+            yield from self._hand_over_part(completion, indexes, submit)
         if completion.unanswered > 1:
             completion.answer()
         else:
@@ -370,7 +374,7 @@ class CopySender:
             for key, topics in found.items():
                 shares.setdefault(key, []).append(_Share(runs, topics))
             if len(audiences) > 1:
-                yield _LOOKUP_US + sum([len(run.places) for run in runs])
+                yield _LOOKUP_US + sum([len(run.indexes) for run in runs])
         lanes = _lanes(completion.sequence, shares, fan_out)
         for number, (lane, delay_s, lane_shares) in enumerate(lanes):
             if number:
@@ -389,27 +393,27 @@ class CopySender:
         copies = _Part()
         encoded = copies.encoded
         delayed = copies.delayed
-        for place in part:
-            if (failure := completion.failures[place]) is not None:
-                completion.report(place, None, failure)
+        for message_index in part:
+            if (failure := completion.failures[message_index]) is not None:
+                completion.report(message_index, None, failure)
                 continue
-            route, data, _ = messages[place]
+            route, data, _ = messages[message_index]
             data += route.field
-            encoded[place] = data
+            encoded[message_index] = data
             if route.is_routed:
                 self._counters.routed_messages += 1
             else:
                 self.unroutable.at_exchange(route.exchange, route.key)
             if route.delayed:
-                delayed[place] = delayed_copy(data)
+                delayed[message_index] = delayed_copy(data)
                 yield _DELAY_US + len(data) // BYTES_PER_US
             if route.topic_ids:
-                copies.places.setdefault(route, []).append(place)
+                copies.indexes.setdefault(route, []).append(message_index)
             for target in route.targets:
                 completion.unanswered += 1
-                enqueued = partial(self._enqueued, completion, target, place)
+                enqueued = partial(self._enqueued, completion, target, message_index)
                 is_delayed = route.delayed and target.storage_id in route.delayed
-                copy = delayed[place] if is_delayed else data
+                copy = delayed[message_index] if is_delayed else data
                 self._transient.submit(target, copy, enqueued, completion.sequence.transaction)
                 if route.extra_copies:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
@@ -431,8 +435,8 @@ class CopySender:
         for number, topic_id in enumerate(topic_ids, 1):
             if (topic := self._catalog.topic_by_id(topic_id)) is None:
                 for run in runs:
-                    for place in run.places:
-                        completion.queue_deleted(place)
+                    for message_index in run.indexes:
+                        completion.queue_deleted(message_index)
             else:
                 completion.sequence.last_topics.append(topic)
                 host_id = groups.requests.host_of(topic) if is_plain else 0
@@ -464,7 +468,7 @@ class CopySender:
                     user=completion.user,
                     submitter=completion.sequence,
                     submit=submit,
-                    on_outcomes=partial(self._note_outcomes, completion, run.places),
+                    on_outcomes=partial(self._note_outcomes, completion, run.indexes),
                     done=completion.answer,
                 )
                 self._publisher.groups.add(copies, delay_s)
@@ -486,11 +490,11 @@ class CopySender:
                 cost_us = _QUEUE_US + self._publisher.groups.diverting_us(topic)
                 for run in runs:
                     completion.unanswered += 1
-                    cost_us += _COPY_US * len(run.places)
+                    cost_us += _COPY_US * len(run.indexes)
                     submit(
                         topic,
                         run.records,
-                        done=partial(self._stored, completion, run.places, topic),
+                        done=partial(self._stored, completion, run.indexes, topic),
                         has_dedup_ids=run.has_dedup_ids,
                         fan_out=fan_out,
                         partition=run.partition,
@@ -529,33 +533,33 @@ class CopySender:
         await self._transient.room()
 
     def _stored(
-        self, completion: _Completion, places: list[int], topic: Topic, outcomes: list[Outcome]
+        self, completion: _Completion, indexes: list[int], topic: Topic, outcomes: list[Outcome]
     ) -> None:
-        for place, outcome in zip(places, outcomes, strict=True):
+        for message_index, outcome in zip(indexes, outcomes, strict=True):
             if isinstance(outcome, RequestRefused):
                 # The partition's leader may learn of a deletion before this node does.
                 if outcome.reason in _DELETED or self._catalog.topic(topic.number) is None:
-                    completion.queue_deleted(place)
+                    completion.queue_deleted(message_index)
                 else:
-                    self._refused(completion, topic.topic_id, topic.name, place, outcome)
+                    self._refused(completion, topic.topic_id, topic.name, message_index, outcome)
         completion.answer()
 
     def _note_outcomes(
-        self, completion: _Completion, places: list[int], topic: Topic, outcomes: list[Outcome]
+        self, completion: _Completion, indexes: list[int], topic: Topic, outcomes: list[Outcome]
     ) -> None:
         """Takes the outcomes for one topic of a shared group as a part of their own."""
         completion.unanswered += 1
-        self._stored(completion, places, topic, outcomes)
+        self._stored(completion, indexes, topic, outcomes)
 
     def _enqueued(
         self,
         completion: _Completion,
         target: TransientTarget,
-        place: int,
+        message_index: int,
         refused: RequestRefused | None,
     ) -> None:
         if refused is not None:
-            self._refused(completion, target.storage_id, target.key, place, refused)
+            self._refused(completion, target.storage_id, target.key, message_index, refused)
         completion.answer()
 
     def _refused(
@@ -563,17 +567,17 @@ class CopySender:
         completion: _Completion,
         storage_id: str,
         queue: str,
-        place: int,
+        message_index: int,
         refused: RequestRefused,
     ) -> None:
-        completion.report(place, storage_id, refused)
-        exchange = completion.messages[place].route.exchange.name
+        completion.report(message_index, storage_id, refused)
+        exchange = completion.messages[message_index].route.exchange.name
         if exchange != DEFAULT_EXCHANGE and is_by_queue(refused):
             self._refused_copies.add(storage_id, queue, refused)
             if completion.sequence.ignores_subscribers and not asks_for_nack(refused):
-                completion.miss(place, refused)
+                completion.miss(message_index, refused)
                 return
-        completion.fail(place, refused)
+        completion.fail(message_index, refused)
 
 
 def _lanes(
@@ -630,10 +634,10 @@ def _slices(messages: Sequence[RoutedMessage]) -> Iterator[Sequence[RoutedMessag
     to one replicated queue stay together, however many they are."""
     first = 0
     size = 0
-    for place, (route, data, _) in enumerate(messages):
+    for message_index, (route, data, _) in enumerate(messages):
         if size >= SLICE_BYTES:
-            yield messages[first:place]
-            first = place
+            yield messages[first:message_index]
+            first = message_index
             size = 0
         size += COPY_BYTES * route.extra_copies + (len(data) if route.targets else 0)
     yield messages[first:]

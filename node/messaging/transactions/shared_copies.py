@@ -68,7 +68,7 @@ class SharedCopies:
             batch_number=next(self.batch_numbers),
         )
         response = await self.requests.send(host_id, request, self.deadline)
-        stored = [work for place, work in enumerate(works) if place not in response.unstored]
+        stored = [work for index, work in enumerate(works) if index not in response.unstored]
         for work in stored:
             del work.batches[0]
         return [work for work in stored if work.batches]

@@ -34,7 +34,7 @@ _PIECE_BYTES = 400  # the memory of a piece without its offsets
 
 _WHOLE_CHUNK = run_bits(0, CHUNK_OFFSETS)
 _LISTED_MAX = CHUNK_OFFSETS // 16  # a longer list of offsets is larger than the bitmap
-_RUN = struct.Struct("<HH")  # the first and the end place of a run within its chunk
+_RUN = struct.Struct("<HH")  # the first and the end offset delta of a run within its chunk
 _RUNS_TAG = b"r"  # precedes a list of runs, whose length is therefore odd
 _RUNS_BYTES_MAX = 128 * _RUN.size
 _PIECE = b"compacted/%016x"
@@ -298,8 +298,8 @@ def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
     if _LISTED_MAX <= records <= CHUNK_OFFSETS - _LISTED_MAX:
         packed = bits.to_bytes(CHUNK_OFFSETS // 8, "little")
     else:
-        places = offsets_of(0, bits if records < _LISTED_MAX else bits ^ _WHOLE_CHUNK)
-        packed = struct.pack(f"<{len(places)}H", *places)
+        deltas = offsets_of(0, bits if records < _LISTED_MAX else bits ^ _WHOLE_CHUNK)
+        packed = struct.pack(f"<{len(deltas)}H", *deltas)
     return _Piece(base, base + CHUNK_OFFSETS, records, stored_bytes, serial, packed)
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 
-class BatchPlace(NamedTuple):
+class BatchLocation(NamedTuple):
     """Locates a batch. `start_bytes` is the size of the earlier batches plus a constant. It and the
     offsets increase from batch to batch, and append times never decrease.
 
@@ -27,7 +27,7 @@ class BatchPlace(NamedTuple):
 
 
 # Returns the batch that holds an offset, or else the next one, or None beyond the last.
-FindBatch = Callable[[int], BatchPlace | None]
+FindBatch = Callable[[int], BatchLocation | None]
 
 
 def first_offset_by_bytes(
@@ -44,7 +44,7 @@ def first_offset_by_bytes(
     )
 
 
-def _last_start_bytes(batch: BatchPlace) -> int:
+def _last_start_bytes(batch: BatchLocation) -> int:
     """Returns the highest `start_bytes` that a batch within it can have, so that a remote block
     stays as long as any of its batches might."""
     return batch.start_bytes + (batch.stored_bytes - 1 if batch.is_block else 0)
@@ -68,7 +68,7 @@ def _first_kept(
     *,
     first_offset: int,
     next_offset: int,
-    is_kept: Callable[[BatchPlace], bool],
+    is_kept: Callable[[BatchLocation], bool],
     keep_last: bool,
 ) -> int:
     """Finds the first kept batch; all later ones must be kept too. The search gallops from the

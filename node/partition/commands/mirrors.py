@@ -94,7 +94,7 @@ class FinishCopy(Command):
 class Promote(Command):
     """Turns a mirror's copy into an ordinary partition. A repeat changes nothing.
 
-    Each of `old_ids` becomes the id at its place in `new_ids`, and likewise for producers. Other
+    Each of `old_ids` becomes the id at its index in `new_ids`, and likewise for producers. Other
     subscriptions are dropped, and so are other producers unless their ids are in the range.
     """
 

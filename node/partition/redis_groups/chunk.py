@@ -283,16 +283,16 @@ class Chunk:
     def _spread(self, by_row: bytes) -> bytes:
         """Returns a byte for each offset, highest first, which is 0 where there is no row.
 
-        `bytes.maketrans(places, values)` returns 256 bytes with each value at its place, which
-        avoids a loop over the rows. An offset's lowest byte is its place among 256 offsets. The
-        last value for a place wins, so the arguments begin by setting every place to 0.
+        `bytes.maketrans(indexes, values)` returns 256 bytes with each value at its index, which
+        avoids a loop over the rows. An offset's lowest byte is its index among 256 offsets. The
+        last value for an index wins, so the arguments begin by setting every index to 0.
         """
         if len(by_row) == CHUNK_OFFSETS:
             return by_row[::-1]
-        places = self.offsets.tobytes()[:: self.offsets.itemsize]
+        indexes = self.offsets.tobytes()[:: self.offsets.itemsize]
         ends = [bisect_left(self.offsets, self.base + n) for n in range(0, CHUNK_OFFSETS + 1, 256)]
         tables = [
-            bytes.maketrans(_BYTES + places[first:end], bytes(256) + by_row[first:end])
+            bytes.maketrans(_BYTES + indexes[first:end], bytes(256) + by_row[first:end])
             for first, end in pairwise(ends)
         ]
         return b"".join(tables)[::-1]
@@ -311,13 +311,13 @@ def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
     bits = 0
     for first, count in runs:
         while count > 0:
-            number, place = divmod(first, CHUNK_OFFSETS)
-            if bits and (number != key or bits >> place):
+            number, delta = divmod(first, CHUNK_OFFSETS)
+            if bits and (number != key or bits >> delta):
                 yield key, bits
                 bits = 0
-            taken = min(count, CHUNK_OFFSETS - place)
+            taken = min(count, CHUNK_OFFSETS - delta)
             key = number
-            bits = bits | run_bits(place, taken)
+            bits = bits | run_bits(delta, taken)
             first = first + taken
             count = count - taken
     if bits:

@@ -174,8 +174,8 @@ def _ack_delete(
     machine = context.machine
     pending = context.group.pending
     queues = machine.queues
-    deleted: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
-    for place, entry_id in enumerate(ids_of(step.entries)):
+    deleted: dict[int, tuple[int, int]] = {}  # the offset and id, by index in the step
+    for index, entry_id in enumerate(ids_of(step.entries)):
         if (entry := pending.get(entry_id)) is None:
             result.outcomes.append(_NOT_PENDING)
             continue
@@ -190,12 +190,12 @@ def _ack_delete(
         if step.mode == _Step.MODE_DELETE_REFERENCES:
             references.drop_id(queues, entry_id, machine.wall_time_ms)
         if offset is not None:
-            deleted[place] = offset, entry_id
+            deleted[index] = offset, entry_id
         result.outcomes.append(_DELETED)
     outcomes, effects = delete_entries(machine, deleted.values())
-    for place, outcome in zip(deleted, outcomes, strict=True):
+    for index, outcome in zip(deleted, outcomes, strict=True):
         if outcome is DeleteOutcome.REFERENCED:  # Another queue is moving it as a dead letter.
-            result.outcomes[place] = _STILL_REFERENCED
+            result.outcomes[index] = _STILL_REFERENCED
     return effects
 
 

@@ -108,8 +108,8 @@ class PendingTable:
         """Yields the matching entries in order. The table must not change meanwhile."""
         if consumer is not None and not (self._deferred or consumer in self._by_consumer):
             return
-        for place in range(self._key_place(first_id), len(self._keys)):
-            chunk = self._searchable(place)
+        for index in range(self._key_index(first_id), len(self._keys)):
+            chunk = self._searchable(index)
             end = len(chunk.offsets) if chunk.last_id <= last_id else chunk.row_of(last_id + 1)
             bits = chunk.bits if consumer is None else chunk.owned_by(consumer)
             may_match = bits and chunk.stamp_floor <= stamp_max
@@ -158,22 +158,22 @@ class PendingTable:
             done += count
             yield chunk, chunk.in_rows(row, row + count)
 
-    def _key_place(self, entry_id: int) -> int:
+    def _key_index(self, entry_id: int) -> int:
         """Returns the position in `_keys` of the first chunk that ends at or after the id."""
         return bisect_left(self._keys, entry_id, key=lambda key: self._chunks[key].last_id)
 
-    def _searchable(self, place: int) -> Chunk:
+    def _searchable(self, index: int) -> Chunk:
         """Returns the chunk at a position of `_keys`, prepared for a binary search by id."""
-        chunk = self._chunks[self._keys[place]]
+        chunk = self._chunks[self._keys[index]]
         if not self._has_rising_ids:
             chunk.drop_removed_rows()
         return chunk
 
     def _locate(self, entry_id: int) -> tuple[Chunk, int] | None:
         """Returns the chunk and the row of an entry, if it is pending."""
-        if (place := self._key_place(entry_id)) == len(self._keys):
+        if (index := self._key_index(entry_id)) == len(self._keys):
             return None
-        chunk = self._searchable(place)
+        chunk = self._searchable(index)
         row = chunk.row_of(entry_id)
         is_pending = (chunk.bits >> (chunk.offsets[row] - chunk.base)) & 1
         return (chunk, row) if is_pending and chunk.id_at(row) == entry_id else None
@@ -182,9 +182,9 @@ class PendingTable:
 
     def put(self, entry: Pending) -> None:
         """Adds an entry, or replaces the one with its offset."""
-        key, place = divmod(entry.offset, CHUNK_OFFSETS)
+        key, delta = divmod(entry.offset, CHUNK_OFFSETS)
         chunk = self._chunks.get(key)
-        bit = 1 << place
+        bit = 1 << delta
         if chunk and chunk.bits & bit and key not in self._staged_bits:
             _add_counts(self._by_consumer, ((chunk.update(entry), -1), (entry.consumer, 1)), 1)
             self.set_held(chunk, chunk.held | bit if entry.holds else chunk.held & ~bit)
@@ -272,8 +272,8 @@ class PendingTable:
             self._run_deferred()
         if row := bisect_left(chunk.offsets, offset):
             self._has_rising_ids &= chunk.id_at(row - 1) < entry_id
-        elif place := bisect_left(self._keys, key):
-            self._has_rising_ids &= self._chunks[self._keys[place - 1]].id_at(-1) < entry_id
+        elif index := bisect_left(self._keys, key):
+            self._has_rising_ids &= self._chunks[self._keys[index - 1]].id_at(-1) < entry_id
         return chunk
 
     def _write(self, chunk: Chunk, bits: int, columns: list[list[int]], holds: int) -> None:
@@ -332,8 +332,8 @@ class PendingTable:
     # --- transactions ----------------------------------------------------------------------------
 
     def is_staged(self, offset: int) -> bool:
-        key, place = divmod(offset, CHUNK_OFFSETS)
-        return bool(sum(self._staged_bits.get(key, {}).values()) >> place & 1)
+        key, delta = divmod(offset, CHUNK_OFFSETS)
+        return bool(sum(self._staged_bits.get(key, {}).values()) >> delta & 1)
 
     def unstaged(self, key: int, own_transaction: int = -1) -> int:
         """Returns the entries of a chunk that no other transaction acknowledges."""
@@ -388,9 +388,9 @@ class PendingTable:
     def restore(self, name: bytes, key: int, data: bytes) -> None:
         chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
         chunk.restore(name, data)
-        place = bisect_left(self._keys, key)
-        self._keys.insert(place, key)
-        near = [self._chunks[one] for one in self._keys[max(0, place - 1) : place + 2]]
+        index = bisect_left(self._keys, key)
+        self._keys.insert(index, key)
+        near = [self._chunks[one] for one in self._keys[max(0, index - 1) : index + 2]]
         is_in_order = all(one.last_id < later.id_at(0) for one, later in pairwise(near))
         self._has_rising_ids &= is_in_order and chunk.has_rising_ids
         self._count_owners(chunk, chunk.bits, 1, defers=True)

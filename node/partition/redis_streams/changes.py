@@ -4,8 +4,7 @@ A change names its writer and has a rising number. The stream keeps each writer'
 which answers a repeat. An entry is undecided if its id or its idempotence key conflicts with an
 open transaction, because an abort would remove the conflict.
 
-The entry id `ms`-`seq` is held as the number `ms << 64 | seq`. `digests` is an idempotence key, and
-a *place* is an index among the entries of a batch.
+The entry id `ms`-`seq` is held as the number `ms << 64 | seq`. `digests` is an idempotence key.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class _Numbering:
     ids: Sequence[int]  # of the stored entries
     outcomes: bytes = b""  # an AddOutcome for each entry, or empty if all are stored
     repeated_ids: list[int] = field(default_factory=list)
-    remembered: dict[bytes, int] = field(default_factory=dict)  # places in `ids`, by digests
+    remembered: dict[bytes, int] = field(default_factory=dict)  # indexes in `ids`, by digests
 
 
 def add_entries(machine: Partition, append: Append, store: Callable[[Append], Outcome]) -> Outcome:
@@ -102,7 +101,7 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         appended.ids = result.id_runs
         if outcomes:
             not_stored = [
-                place for place, outcome in enumerate(outcomes) if outcome != AddOutcome.STORED
+                index for index, outcome in enumerate(outcomes) if outcome != AddOutcome.STORED
             ]
             appended.skipped = bits_at(not_stored, len(outcomes))
         old_last_id = table.last_id
@@ -110,9 +109,9 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
         table.last_id = ids[-1]
         table.added_end = machine.next_offset
         note_ids(machine, append, decided_id)
-        for digests, place in numbering.remembered.items():
-            offset = -1 if append.transaction is None else appended.base_offset + place
-            remembered = Remembered(ids[place], machine.log_time_ms, offset)
+        for digests, index in numbering.remembered.items():
+            offset = -1 if append.transaction is None else appended.base_offset + index
+            remembered = Remembered(ids[index], machine.log_time_ms, offset)
             machine.idempotence.remember(digests, remembered)
         if change.add.trims:
             effects += _trim_after(Trimmer(machine, change, old_last_id, ids), change.add, outcomes)
@@ -205,9 +204,9 @@ def _assign_ids(
         if mode == IdMode.IDEMPOTENT:
             digests = operands[operand_at : operand_at + 2 * DIGEST_BYTES]
             operand_at += 2 * DIGEST_BYTES
-            place = numbering.remembered.get(digests)
+            index = numbering.remembered.get(digests)
             original = (
-                _find_remembered(machine, digests) if place is None else Remembered(ids[place], 0)
+                _find_remembered(machine, digests) if index is None else Remembered(ids[index], 0)
             )
             if original:
                 if others.hold(original.offset):

@@ -108,10 +108,10 @@ class PackedRuns:
     def __iter__(self) -> Iterator[int]:
         return iter(unpack_runs(self._data))
 
-    def __getitem__(self, place: int) -> int:
-        run = bisect_right(self._starts, place) - 1
+    def __getitem__(self, index: int) -> int:
+        run = bisect_right(self._starts, index) - 1
         ms, sequence, _ = _RUN.unpack_from(self._data, run * RUN_BYTES)
-        return int(ms << 64 | sequence) + place - self._starts[run]
+        return int(ms << 64 | sequence) + index - self._starts[run]
 
 
 def automatic_id(last_id: int, now_ms: int) -> int:

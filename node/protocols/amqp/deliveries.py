@@ -169,7 +169,7 @@ class ChannelConsumer:
             record,
             delivery_count=delivery_count if self._shows_count else 0,
             queue=self._queue_name,
-            stream_offset=self.source.place_of(receipt)[1] if self._is_stream else None,
+            stream_offset=self.source.partition_and_offset(receipt)[1] if self._is_stream else None,
         )
         ledger = self._ledger
         channel_number = self._channel.number

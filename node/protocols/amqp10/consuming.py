@@ -98,7 +98,7 @@ class QueueSource(SourceTerminus):
         """
         record, count, receipt = message
         releases = self._release_counts.count(
-            self._queue_id, self.consumption.source.place_of(receipt)
+            self._queue_id, self.consumption.source.partition_and_offset(receipt)
         )
         return outgoing(
             record,
@@ -162,7 +162,7 @@ class QueueSource(SourceTerminus):
         is_unseen = outcome is UNSEEN or self._link.peer.is_qpid_jms
         if disposition is Disposition.RETURN and not is_unseen:
             disposition = Disposition.REQUEUE  # As in RabbitMQ, it counts toward a delivery limit.
-            self._release_counts.add(self._queue_id, map(source.place_of, receipts))
+            self._release_counts.add(self._queue_id, map(source.partition_and_offset, receipts))
         # With rcv-settle-mode `second`, the client is told when its outcome is in effect.
         is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         is_confirmed = is_final and self._link.reply.rcv_settle_mode == p.SETTLES_SECOND

@@ -44,7 +44,7 @@ class StreamSource(QueueSource):
         )
 
     def deliver(self, message: SourcedMessage) -> None:
-        _, offset = self.consumption.source.place_of(message.receipt)
+        _, offset = self.consumption.source.partition_and_offset(message.receipt)
         payload = outgoing(
             message.record,
             delivery_count=message.delivery_count,

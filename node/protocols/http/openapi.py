@@ -159,11 +159,11 @@ def _operation(
     return operation
 
 
-def _parameter(place: str, name: str, schema: JsonObject, description: str) -> JsonObject:
+def _parameter(location: str, name: str, schema: JsonObject, description: str) -> JsonObject:
     return {
         "name": name,
-        "in": place,
-        "required": place == "path",
+        "in": location,
+        "required": location == "path",
         "description": description,
         "schema": schema,
     }

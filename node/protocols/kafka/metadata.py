@@ -16,7 +16,7 @@ from typing import Any
 
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
-from node.api.topics.topology import PartitionPlace, Topic
+from node.api.topics.topology import PartitionReplicas, Topic
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -173,19 +173,21 @@ class MetadataRequests(KafkaModule):
         self, name: str, topic: Topic, brokers: Mapping[int, BrokerAddress], *, is_cut_off: bool
     ) -> Any:
         partitions = []
-        for index, place in enumerate(self._topology.places(topic)):
-            leader = place.leader
+        for index, partition in enumerate(self._topology.partition_replicas(topic)):
+            leader = partition.leader
             if leader not in brokers:
-                leader = self._substitute_leader(index, place, brokers, is_cut_off=is_cut_off)
+                leader = self._substitute_leader(index, partition, brokers, is_cut_off=is_cut_off)
             partitions.append(
                 _PartitionRow(
                     error_code=0,
                     partition_index=index,
                     leader_id=leader,
                     leader_epoch=-1,
-                    replica_nodes=place.replicas,
-                    isr_nodes=place.live_voters,
-                    offline_replicas=[n for n in place.replicas if n not in place.live_replicas],
+                    replica_nodes=partition.replicas,
+                    isr_nodes=partition.live_voters,
+                    offline_replicas=[
+                        n for n in partition.replicas if n not in partition.live_replicas
+                    ],
                 )
             )
         return _TopicRow(name=name, topic_id=topic_uuid(topic.topic_id), partitions=partitions)
@@ -193,18 +195,20 @@ class MetadataRequests(KafkaModule):
     def _substitute_leader(
         self,
         index: int,
-        place: PartitionPlace,
+        partition: PartitionReplicas,
         brokers: Mapping[int, BrokerAddress],
         *,
         is_cut_off: bool,
     ) -> int:
         """Chooses a node for a partition whose leader is unknown or has no Kafka port."""
-        if is_cut_off and not place.leader:
+        if is_cut_off and not partition.leader:
             # The client may reach nodes that this one cannot. Each answer tries another one.
             live = self._brokers.live()
             if others := [node_id for node_id in brokers if node_id not in live]:
                 return others[self._response_count % len(others)]
-        nodes = [node_id for node_id in place.live_replicas if node_id in brokers] or list(brokers)
+        nodes = [node_id for node_id in partition.live_replicas if node_id in brokers] or list(
+            brokers
+        )
         return nodes[index % len(nodes)]
 
 

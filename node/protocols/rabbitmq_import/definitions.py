@@ -27,9 +27,9 @@ class InvalidDefinitions(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """Holds one item of a section. The errors of its accessors name the item's place."""
+    """Holds one item of a section. The errors of its accessors name the item's location."""
 
-    place: str  # such as `queues[3]`
+    location: str  # such as `queues[3]`
     vhost: str
     fields: Mapping[str, Any]
 
@@ -39,9 +39,9 @@ class Definition:
         if value is None:
             value = default
         if value is None:
-            raise InvalidDefinitions(f"{self.place} has no {name}")
+            raise InvalidDefinitions(f"{self.location} has no {name}")
         if type(value) is not kind:
-            raise InvalidDefinitions(f"{self.place}: {name} must be {_TYPE_NAMES[kind]}")
+            raise InvalidDefinitions(f"{self.location}: {name} must be {_TYPE_NAMES[kind]}")
         return value
 
     def table(self, name: str) -> dict[str, Any]:
@@ -52,7 +52,7 @@ class Definition:
         return self.get(name, dict, {})
 
     def inner(self, name: str) -> Definition:
-        return Definition(f"{self.place}.{name}", self.vhost, self.table(name))
+        return Definition(f"{self.location}.{name}", self.vhost, self.table(name))
 
 
 def _is_pair(item: object) -> bool:
@@ -108,12 +108,12 @@ class DefinitionsFile:
         if not isinstance(items, list):
             raise InvalidDefinitions(f"{section} must be a list")
         for number, fields in enumerate(items):
-            place = f"{section}[{number}]"
+            location = f"{section}[{number}]"
             if not isinstance(fields, dict):
-                raise InvalidDefinitions(f"{place} must be an object")
+                raise InvalidDefinitions(f"{location} must be an object")
             name = "name" if section == "vhosts" else "vhost"
-            vhost = Definition(place, "", fields).get(name, str, self._implied)
-            yield Definition(place, vhost, fields)
+            vhost = Definition(location, "", fields).get(name, str, self._implied)
+            yield Definition(location, vhost, fields)
 
 
 def _parsed(data: bytes) -> dict[str, Any]:

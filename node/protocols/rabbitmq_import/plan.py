@@ -120,7 +120,7 @@ class ImportPlan:
         try:
             namespace = namespace_of(definition.vhost)
         except RequestRefused as error:
-            raise InvalidDefinitions(f"{definition.place}: virtual host: {error}") from error
+            raise InvalidDefinitions(f"{definition.location}: virtual host: {error}") from error
         known = self._report.namespaces
         if definition.vhost not in known and namespace in known.values():
             raise InvalidDefinitions(
@@ -245,7 +245,7 @@ class ImportPlan:
         key = definition.get("routing_key", str, "")
         if kind not in ("queue", "exchange"):
             raise InvalidDefinitions(
-                f"{definition.place}: destination_type must be queue or exchange"
+                f"{definition.location}: destination_type must be queue or exchange"
             )
         vhost = definition.vhost
         if not source or ImportItem(kind, vhost, target) in self._of_rabbitmq:

@@ -97,10 +97,10 @@ def policy_of(given: Definition, namespace: str, name: str, *, is_operator: bool
     apply_to = given.get("apply-to", str, "all")
     priority = given.get("priority", int, 0)
     if apply_to not in TARGETS:
-        raise InvalidDefinitions(f"{given.place}: apply-to cannot be {apply_to!r}")
+        raise InvalidDefinitions(f"{given.location}: apply-to cannot be {apply_to!r}")
     matching = given.get("matching", str, "rabbitmq")
     if matching not in POLICY_MATCHINGS:
-        raise InvalidDefinitions(f"{given.place}: matching cannot be {matching!r}")
+        raise InvalidDefinitions(f"{given.location}: matching cannot be {matching!r}")
     if not -(2**31) <= priority < 2**31:
         raise ValueError(f"the priority {priority} needs more than 32 bits")
     policy = pb.Policy(

@@ -21,7 +21,7 @@ def settings_of(vhost: Definition) -> PutVirtualHostRequest:
     given = replace(vhost, fields={**vhost.fields, **vhost.table("metadata")})
     for name in ("tracing", "protected_from_deletion"):
         if given.get(name, bool, False):
-            raise InvalidDefinitions(f"{given.place}: {name} is not supported")
+            raise InvalidDefinitions(f"{given.location}: {name} is not supported")
     host = VirtualHost(description=given.get("description", str, ""), tags=_tags(given))
     queue_type = given.get("default_queue_type", str, "")
     if queue_type != "undefined":
@@ -44,7 +44,7 @@ def limits_of(parameter: Definition) -> PutVirtualHostRequest:
     change = PutVirtualHostRequest(fields=LIMITS.values())
     for name in given.fields:
         if name not in LIMITS:
-            raise InvalidDefinitions(f"{given.place} can have only {' and '.join(LIMITS)}")
+            raise InvalidDefinitions(f"{given.location} can have only {' and '.join(LIMITS)}")
         limit = given.get(name, int)
         if limit >= 0:
             setattr(change.host, LIMITS[name], min(limit, _LIMIT_MAX))

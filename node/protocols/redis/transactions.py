@@ -148,7 +148,7 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
             await _publish(session, requests, unpublished, replies)
             has_written = True
         if at > last_committed and command.name in _ATOMIC:
-            indexes = await session.api.work.run(_atomic_places(requests, at))
+            indexes = await session.api.work.run(_atomic_indexes(requests, at))
             try:
                 committed = await _commit(session, [requests[index] for index in indexes])
             except (CommandError, RequestRefused) as failure:
@@ -201,7 +201,7 @@ def _after_failure(
     return CommandError(f"{_ABORTED}: {error_text(error).removeprefix('ERR ')}")
 
 
-def _atomic_places(requests: Requests, first: int) -> Steps[list[int]]:
+def _atomic_indexes(requests: Requests, first: int) -> Steps[list[int]]:
     """Returns the indexes of the commands that can join the one at `first` in a broker transaction.
 
     It stops at one that would overtake a command on the same key which could notice that.

@@ -273,8 +273,8 @@ def _derived_id(
         topic = origin.get("topic", b"").decode()
         partition = int.from_bytes(origin.get("partition", b""), "big")
         offset = int.from_bytes(origin.get("offset", b""), "big")
-    place = f"{topic} {partition} {offset} {record.timestamp_ms} {zlib.crc32(record.value)}"
-    return hashlib.blake2b(place.encode(), digest_size=UUID_BYTES).digest()
+    identity = f"{topic} {partition} {offset} {record.timestamp_ms} {zlib.crc32(record.value)}"
+    return hashlib.blake2b(identity.encode(), digest_size=UUID_BYTES).digest()
 
 
 def sequence_number(partition: int, offset: int) -> str:

@@ -68,7 +68,7 @@ class MessageSender(QueueOperations):
         return single_result(await self._publish([outgoing], queue, call))
 
     async def send_message_batch(self, call: SqsCall) -> Parameters:
-        """Stores the valid entries. An invalid one gets its error at its place in the result."""
+        """Stores the valid entries. An invalid one gets its error at its index in the result."""
         queue = await self._resolver.queue_of(call)
         entries = entries_of(call.parameters, "SendMessageBatch")
         prepared: list[_Outgoing | SqsError] = []

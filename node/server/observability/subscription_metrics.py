@@ -4,8 +4,8 @@ A node covers the partitions that it leads, so a sum over nodes counts each once
 SUBSCRIPTIONS_SHOWN_MAX subscriptions that most need attention have their own series, and the rest
 are summed as "(others)".
 
-A place is a subscription in one partition. To bound the CPU time, only places with unsettled
-records are read after the first PLACES_MAX, and none after EXAMINED_PLACES_MAX.
+To bound the CPU time, only subscription partitions with unsettled records are read after the first
+SUBSCRIPTION_PARTITIONS_MAX, and none after EXAMINED_MAX.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from node.store.replica.local import LocalReplica
 from node.store.replica.progress import read_progress
 
 SUBSCRIPTIONS_SHOWN_MAX = 200
-PLACES_MAX = 10_000
-EXAMINED_PLACES_MAX = 50_000
+SUBSCRIPTION_PARTITIONS_MAX = 10_000
+EXAMINED_MAX = 50_000
 # Another node may report a group's backlog, which would seem to have no consumer without this
 # series. The limit is therefore much higher than that of subscriptions.
 GROUPS_SHOWN_MAX = 10_000
@@ -98,7 +98,8 @@ _CAUSE_GAUGES = {
         "When a partition led by this node last removed a record for this cause."
     ),
 }
-# A place without unsettled records adds to these too, so they are wrong unless all are read.
+# A subscription partition without unsettled records adds to these too, so they are wrong unless all
+# are read.
 _TOTALS = {
     *(name for name in _SUMS if name.endswith("dropped_records")),
     *(f"{name}_records" for name in _ACCOUNT_SUMS),
@@ -125,21 +126,21 @@ class SubscriptionSums:
         self._readings = defaultdict[Labels, list[SubscriptionReading]](list)  # one per partition
         self._members: dict[Labels, int] = {}  # The size of each Kafka group, by topic and group.
         self._passive_topics: set[str] = set()  # Read-only topics and copies, without consumers.
-        self._places = 0  # How many places have been examined.
-        self._is_complete = True  # False once PLACES_MAX is exceeded.
+        self._examined = 0  # How many subscription partitions have been examined.
+        self._is_complete = True  # False once SUBSCRIPTION_PARTITIONS_MAX is exceeded.
 
     def rows_to_read(self, topic: Topic, local: LocalReplica) -> Steps[Sequence[Subscription]]:
         """Returns the subscriptions to read in a partition that this node leads."""
         rows = monitored_subscriptions(self._catalog, topic)
         machine = local.store.machine
-        if self._places + len(rows) <= PLACES_MAX:
-            self._places += len(rows)
+        if self._examined + len(rows) <= SUBSCRIPTION_PARTITIONS_MAX:
+            self._examined += len(rows)
             return rows
         self._is_complete = False
         is_empty = machine.first_offset == machine.next_offset
-        if is_empty or self._places >= EXAMINED_PLACES_MAX:
+        if is_empty or self._examined >= EXAMINED_MAX:
             return []
-        self._places += len(rows)
+        self._examined += len(rows)
         unsettled = []
         for row in rows:
             progress = read_progress(machine, id_in(machine, row))

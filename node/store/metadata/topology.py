@@ -32,7 +32,7 @@ class PartitionMove(NamedTuple):
     desired: tuple[int, ...]
 
 
-class PartitionPlace(NamedTuple):
+class PartitionReplicas(NamedTuple):
     """Lists the nodes of a partition. `leader` is 0 unless a reachable node is known to lead.
 
     `replicas` begins with the preferred leader. During a move, it has the old and the new nodes,
@@ -88,13 +88,13 @@ class Topology:
         member = self._catalog.member(member_id)
         return member is not None and member.takes_replicas
 
-    def places(self, topic: Topic) -> list[PartitionPlace]:
-        """Returns the place of each partition, in order."""
+    def partition_replicas(self, topic: Topic) -> list[PartitionReplicas]:
+        """Returns the leader and replicas of each partition, in order."""
         members = (member.node_id for member in self._catalog.members())
         live = frozenset(filter(self._router.reaches, members))
-        return [self._place(group_id, live) for group_id in topic.group_ids]
+        return [self._replicas_of(group_id, live) for group_id in topic.group_ids]
 
-    def _place(self, group_id: int, live: frozenset[int]) -> PartitionPlace:
+    def _replicas_of(self, group_id: int, live: frozenset[int]) -> PartitionReplicas:
         group = self._catalog.host_group(group_id)  # for a shared topic, its shared group
         desired = () if group is None else group.desired_nodes()
         leader, _term = self._router.leadership(group_id) or (0, 0)
@@ -107,11 +107,11 @@ class Topology:
             voters += (leader,)  # The catalog lags behind a move.
         if voters is desired:  # Neither branch above has found a move.
             live_replicas = tuple(node for node in desired if node in live)
-            return PartitionPlace(leader, desired, live_replicas, live_replicas)
+            return PartitionReplicas(leader, desired, live_replicas, live_replicas)
         replicas = tuple(dict.fromkeys(desired + voters))
         live_replicas = tuple(node for node in replicas if node in live)
         live_voters = tuple(node for node in live_replicas if node in voters)
-        return PartitionPlace(leader, replicas, live_replicas, live_voters)
+        return PartitionReplicas(leader, replicas, live_replicas, live_voters)
 
     def moves(self, topic: Topic) -> dict[int, PartitionMove]:
         """Returns the partitions whose replicas are being moved."""

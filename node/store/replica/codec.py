@@ -160,7 +160,7 @@ def encode_append(append: c.Append, *, omits_batch: bool = False) -> bytes:
 @lru_cache(maxsize=1024)
 def _batch_head(size: int) -> bytes:
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
-    # parser reads, so that the batch's place follows from header_bytes alone.
+    # parser reads, so that the batch's start follows from header_bytes alone.
     low = [size >> shift & 0x7F | 0x80 for shift in (0, 7, 14, 21)]
     return bytes((_BATCH_TAG, *low, size >> 28))
 

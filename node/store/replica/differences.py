@@ -39,7 +39,7 @@ from node.store.replica.instance import (
 )
 from node.store.replica.instance_index import InstanceIndex
 from node.store.replica.retained_entries import INDEX_MAX, RETAINED, RetainedEntries, retained_name
-from node.store.replica.rows import batch_place, trimmed_ranges
+from node.store.replica.rows import batch_location, trimmed_ranges
 from node.store.storage import keys
 from node.store.storage.checkpoints import CheckpointStore
 from node.store.storage.deleting import delete_all
@@ -157,7 +157,7 @@ class _Outgoing:
                 self._common_rows.append(name)
                 row = index.find(missing.start)
             if row is not None and row.base_offset in missing:
-                self.page_bytes += batch_page_bytes(machine, index, batch_place(machine, row))
+                self.page_bytes += batch_page_bytes(machine, index, batch_location(machine, row))
 
     def pages(self) -> Iterator[Page]:
         for begin, end in _GROUP_PAGES:

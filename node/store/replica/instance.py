@@ -34,7 +34,7 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.pages import Pages
-from node.partition.cleanup.retention import BatchPlace
+from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import (
     Append,
     ChangeMqttSession,
@@ -285,7 +285,7 @@ class InstanceStore(PartitionStore):
         yield pages.add_frozen(head_name(self.number), head.SerializeToString())
 
 
-def batch_page_bytes(machine: PartitionMachine, index: InstanceIndex, first: BatchPlace) -> int:
+def batch_page_bytes(machine: PartitionMachine, index: InstanceIndex, first: BatchLocation) -> int:
     """Estimates the pages of an instance's batches from `first` on."""
     records = machine.count_records(first.base_offset, machine.next_offset)
     # This is an upper bound: each batch has at least one record, and takes one entry.

@@ -77,7 +77,9 @@ class InstanceIndex(RecordIndex):
         if isinstance(command, Reference):
             assert self._retained is not None
             batch.put(self._reference_key(row.base_offset), seal(command.encode()))
-            self._retained.referrers.append(Referrer(self._number, row.base_offset, command.place))
+            self._retained.referrers.append(
+                Referrer(self._number, row.base_offset, command.command_index)
+            )
         else:
             batch.put(self._command_key(row.base_offset), seal(command))
         self.unwritten.append(row.base_offset)
@@ -116,7 +118,7 @@ class InstanceIndex(RecordIndex):
         with suppress(CorruptEntry):
             entry = self._read_entry(reference.entry_index, snapshot)
             if entry is not None and entry.term == reference.term:
-                return command_in(entry, reference.place)
+                return command_in(entry, reference.command_index)
         return None
 
     def copied_share(self, offset: int) -> float:

@@ -21,11 +21,11 @@ from dataclasses import dataclass
 
 from cluster.interfaces import CorruptEntry, EngineReader, EngineSnapshot, LogStore
 from node.partition.cleanup.holes import Hole
-from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes
+from node.partition.cleanup.retention import BatchLocation, first_offset_by_bytes
 from node.partition.commands import RemoteSegment
 from node.partition.machine import PartitionMachine
 from node.store.replica.remote_part import RemotePart
-from node.store.replica.rows import batch_place, row_bytes, row_start_bytes, stored_batch
+from node.store.replica.rows import batch_location, row_bytes, row_start_bytes, stored_batch
 from node.store.storage.record_index import RecordIndex, RecordRow
 from node.store.tiering.errors import NotCached
 
@@ -166,18 +166,18 @@ class PartitionRecords:
                 low = row.next_offset
         return next(self.index.local_rows(low, reader), None)
 
-    def locate_batch(self, offset: int) -> BatchPlace | None:
+    def locate_batch(self, offset: int) -> BatchLocation | None:
         """Returns the position and size of the first batch that ends after `offset`. It never
         raises NotCached, so the result may describe a whole block of remote batches."""
         machine = self.machine
         if self.remote is not None and offset < machine.remote.end_offset:
-            if (place := self.remote.place(offset)) is not None:
-                return place
+            if (location := self.remote.locate(offset)) is not None:
+                return location
             offset = machine.remote.end_offset
         row = next(self.live_rows(offset), None)
         if row is None or row.base_offset >= machine.next_offset:
             return None
-        return batch_place(machine, row)
+        return batch_location(machine, row)
 
     def located(self, first: int, end: int) -> Hole:
         """Describes the offsets from `first` up to `end` as a hole, with the entries and bytes that
@@ -260,12 +260,12 @@ class PartitionRecords:
         if not offset and machine.compacted:
             _, compacted_bytes = machine.compacted.above(0)
             start_bytes = machine.holes.stored_bytes + compacted_bytes
-        elif (place := self.locate_batch(offset)) is not None:
-            start_bytes = place.start_bytes
-            if place.is_block and offset > place.base_offset:
+        elif (location := self.locate_batch(offset)) is not None:
+            start_bytes = location.start_bytes
+            if location.is_block and offset > location.base_offset:
                 # Only the size of the whole remote block is known, so interpolate.
-                count = place.next_offset - place.base_offset
-                start_bytes += place.stored_bytes * (offset - place.base_offset) // count
+                count = location.next_offset - location.base_offset
+                start_bytes += location.stored_bytes * (offset - location.base_offset) // count
         else:
             return 0
         return max(0, machine.stored_bytes_ever - start_bytes)

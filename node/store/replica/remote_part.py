@@ -23,10 +23,10 @@ from typing import NamedTuple
 from cluster.interfaces import CorruptRow, EngineReader
 from node.partition.cleanup.due_trims import BatchDue
 from node.partition.cleanup.holes import Hole, Holes
-from node.partition.cleanup.retention import BatchPlace
+from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import RemoteBlock, RemoteSegment
 from node.partition.machine import PartitionMachine
-from node.store.replica.rows import batch_due, batch_place
+from node.store.replica.rows import batch_due, batch_location
 from node.store.replica.segment_list import SegmentList, page_name
 from node.store.storage.record_index import RecordRow, corrected_row, decode_row
 from node.store.tiering.cache import RemoteCache
@@ -179,7 +179,7 @@ class RemotePart:
         """Decodes a block's rows from the one that holds `offset` on, and skips those in holes."""
         offsets = piece.offsets
         corrections = self._machine.time_corrections
-        position = piece.place(offset)
+        position = piece.item_index(offset)
         while position < len(offsets):
             base = offsets[position]
             if extent.holes and (end := extent.holes.skip(base)) > base:
@@ -309,19 +309,19 @@ class RemotePart:
 
     # --- summaries, which never miss -------------------------------------------------------------
 
-    def place(self, offset: int) -> BatchPlace | None:
+    def locate(self, offset: int) -> BatchLocation | None:
         """Locates the first remote batch with a record from the offset on, or else its block."""
         machine = self._machine
         for first, ref, block in self._blocks(machine.live_offset(offset)):
             if (live := machine.live_offset(first)) >= block.next_offset:
                 continue
             if (piece := self._cache.peek(ref)) is None:
-                return self._block_place(live, block)
+                return self._block_location(live, block)
             for row in self._rows_in(piece, live, self._extent(None)):
-                return batch_place(machine, row)
+                return batch_location(machine, row)
         return None
 
-    def _block_place(self, offset: int, block: RemoteBlock) -> BatchPlace:
+    def _block_location(self, offset: int, block: RemoteBlock) -> BatchLocation:
         """Describes the part of a block between the holes around an offset."""
         machine = self._machine
         first = max(block.base_offset, machine.first_offset)
@@ -335,7 +335,7 @@ class RemotePart:
         size = _bytes_before(block, end) - start_bytes
         # Make up the row of a single batch that spans this part.
         row = RecordRow(first, block.first_index, end - first, self._last_time_ms(block), 0, 0, b"")
-        return batch_place(machine, row, (start_bytes, size))._replace(is_block=True)
+        return batch_location(machine, row, (start_bytes, size))._replace(is_block=True)
 
     def appended_at_ms(self, offset: int) -> int | None:
         """Returns the append time of a remote record, or else the earliest time in its block."""
@@ -363,7 +363,7 @@ class RemotePart:
         next trim then ends at the same batch as without tiering."""
         for first, ref, block in islice(self._blocks(offset), 1):
             exceeds_age = cutoff_ms is not None and self._first_time_ms(block) < cutoff_ms
-            exceeds_size = self._block_place(first, block).start_bytes < start_bytes
+            exceeds_size = self._block_location(first, block).start_bytes < start_bytes
             is_other_block = self._refined_block_end != block.next_offset
             may_request = is_other_block or now_ms >= self._refined_at_ms + _REFINE_INTERVAL_MS
             if (exceeds_age or exceeds_size) and may_request and not self._cache.has(ref):
@@ -385,8 +385,8 @@ class RemotePart:
 
 def _item(piece: Piece, row: RecordRow) -> bytes | None:
     """Returns what a piece stores for the row's batch, if it has that batch."""
-    place = piece.place(row.base_offset)
-    return piece.item(place) if piece.offsets[place] == row.base_offset else None
+    item_index = piece.item_index(row.base_offset)
+    return piece.item(item_index) if piece.offsets[item_index] == row.base_offset else None
 
 
 def _bytes_before(block: RemoteBlock, offset: int) -> int:

@@ -41,11 +41,11 @@ _RETAINED = struct.Struct("<QI")  # term, size
 
 
 class Reference(NamedTuple):
-    """Locates a command in the group's log. `place` is its position among the entry's commands."""
+    """Locates a command in the group's log: its entry, and its index in that entry."""
 
     entry_index: int
     term: int
-    place: int
+    command_index: int
 
     def encode(self) -> bytes:
         return _REFERENCE.pack(*self)
@@ -56,11 +56,11 @@ class Reference(NamedTuple):
 
 
 class Referrer(NamedTuple):
-    """A batch of an instance, and the place of its command in the entry."""
+    """A batch of an instance, and the index of its command in the entry."""
 
     number: int  # of the instance's topic
     base_offset: int
-    place: int
+    command_index: int
 
     @property
     def page_name(self) -> bytes:
@@ -76,7 +76,7 @@ class RetainedEntry(NamedTuple):
     referrers: Sequence[Referrer]
 
     def reference_of(self, referrer: Referrer) -> Reference:
-        return Reference(self.entry_index, self.term, referrer.place)
+        return Reference(self.entry_index, self.term, referrer.command_index)
 
     def encode(self) -> bytes:
         referrers = [_REFERRER.pack(*referrer) for referrer in self.referrers]

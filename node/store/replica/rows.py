@@ -13,9 +13,9 @@ from __future__ import annotations
 import struct
 
 from node.base.records.ingest import FEATURES
-from node.base.records.sparse import batch_without, columns_without, kept_places
+from node.base.records.sparse import batch_without, columns_without, produced_indexes
 from node.partition.cleanup.due_trims import BatchDue
-from node.partition.cleanup.retention import BatchPlace
+from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import RecordsAppended
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import bytes_of
@@ -56,10 +56,12 @@ def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
     return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
 
 
-def produced_place(row: RecordRow, offset: int) -> int:
-    """Returns the record's place in the batch as it was produced, with any skipped records."""
+def produced_index(row: RecordRow, offset: int) -> int:
+    """Returns the record's index in the batch as it was produced, with any skipped records."""
     skipped = codec.bits_of(row.columns[_skipped_slice(row)])
-    return kept_places(row.record_count + skipped.bit_count(), skipped)[offset - row.base_offset]
+    return produced_indexes(row.record_count + skipped.bit_count(), skipped)[
+        offset - row.base_offset
+    ]
 
 
 def _skipped_slice(row: RecordRow) -> slice:
@@ -108,9 +110,9 @@ def trimmed_ranges(machine: PartitionMachine | None) -> list[tuple[int, int]]:
     return [(0, machine.first_offset), *holes]
 
 
-def batch_place(
+def batch_location(
     machine: PartitionMachine, row: RecordRow, sizes: tuple[int, int] | None = None
-) -> BatchPlace:
+) -> BatchLocation:
     """Describes a batch for retention, with sizes that exclude deleted and compacted records.
 
     `sizes` replaces the row's start bytes and size.
@@ -123,7 +125,7 @@ def batch_place(
         _, compacted_from_end = compacted.above(row.next_offset)
         gone_bytes += compacted_from_start
         stored_bytes -= min(stored_bytes, compacted_from_start - compacted_from_end)
-    return BatchPlace(
+    return BatchLocation(
         row.base_offset,
         row.next_offset,
         start_bytes + gone_bytes,

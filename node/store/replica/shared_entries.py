@@ -108,13 +108,13 @@ def decode_entry(entry: Entry) -> InstanceCommands | InstanceChanges | None:
     return InstanceChanges.FromString(bytes(entry.data[1:])) if tag == CHANGES else None
 
 
-def command_at(message: InstanceCommands, place: int) -> bytes:
-    """Returns the encoded command at position `place` of the message."""
-    addressed = message.commands[place]
+def command_at(message: InstanceCommands, command_index: int) -> bytes:
+    """Returns the encoded command at position `command_index` of the message."""
+    addressed = message.commands[command_index]
     return addressed.header + message.batches[addressed.batch_place]
 
 
-def command_in(entry: Entry, place: int) -> bytes | memoryview:
+def command_in(entry: Entry, command_index: int) -> bytes | memoryview:
     """Returns one of an entry's encoded commands, without parsing or copying the others."""
     data = memoryview(entry.data)
     if data[0] == FOR_INSTANCE:
@@ -123,7 +123,7 @@ def command_in(entry: Entry, place: int) -> bytes | memoryview:
     values: dict[int, list[memoryview]] = {}
     for number, _, begin, end in fields_of(message):
         values.setdefault(number, []).append(message[begin:end])
-    encoded = values[InstanceCommands.COMMANDS_FIELD_NUMBER][place]
+    encoded = values[InstanceCommands.COMMANDS_FIELD_NUMBER][command_index]
     addressed = AddressedCommand.FromString(bytes(encoded))
     return addressed.header + values[InstanceCommands.BATCHES_FIELD_NUMBER][addressed.batch_place]
 

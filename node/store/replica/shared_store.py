@@ -95,7 +95,7 @@ COMMANDS_PER_TURN = 128
 COMMANDS_PER_CHECKPOINT = 4_096
 _COMMAND_BYTES = 16 << 10
 _row_fields = attrgetter(*RecordRow._fields)
-_batch_place = attrgetter("batch_place")
+_batch_index = attrgetter("batch_place")
 
 
 class Proposed(NamedTuple):
@@ -235,7 +235,7 @@ class SharedStore(PartitionStore):
                 entry.command = None
                 reference = None
                 if entry.size >= retained_entries.REFERENCED_BYTES_MIN:
-                    reference = self._reference(entry, command, place=0, copies=1)
+                    reference = self._reference(entry, command, command_index=0, copies=1)
                 replies.append([self._apply_to(store, entry, reference or data, command, batch)])
             elif tag == FOR_INSTANCES:
                 self.machine.skip(entry.index)
@@ -260,7 +260,7 @@ class SharedStore(PartitionStore):
         return replies
 
     def _reference(
-        self, entry: Entry, command: Command, *, place: int, copies: int
+        self, entry: Entry, command: Command, *, command_index: int, copies: int
     ) -> Reference | None:
         """Returns a reference to the command in the log, or None if the instance should copy it.
         `copies` is the number of the entry's commands that share its batch."""
@@ -268,7 +268,7 @@ class SharedStore(PartitionStore):
             return None
         if not is_worth_a_reference(len(command.batch), copies, entry.size):
             return None
-        return Reference(entry.index, entry.term, place)
+        return Reference(entry.index, entry.term, command_index)
 
     def _apply_to(
         self,
@@ -305,19 +305,21 @@ class SharedStore(PartitionStore):
             return []
         batches = message.batches[:]
         commands = message.commands[:]
-        batch_places = list(map(_batch_place, commands))
+        batch_indexes = list(map(_batch_index, commands))
         now_ms = self.clock.node_clock.monotonic_ms()
         replies = []
-        for place, addressed in enumerate(commands):
+        for command_index, addressed in enumerate(commands):
             header = addressed.header
-            records = batches[batch_places[place]]
-            command = decoded[place] if decoded else codec.decode(header)
+            records = batches[batch_indexes[command_index]]
+            command = decoded[command_index] if decoded else codec.decode(header)
             reference = None
             if type(command) is Append:
                 command.batch = records
             if len(records) >= retained_entries.REFERENCED_BYTES_MIN:
-                count = batch_places.count(batch_places[place])
-                reference = self._reference(entry, command, place=place, copies=count)
+                count = batch_indexes.count(batch_indexes[command_index])
+                reference = self._reference(
+                    entry, command, command_index=command_index, copies=count
+                )
             data = header if reference else header + records
             store = self.partial_instance(addressed.number, now_ms)
             machine = store.machine
@@ -341,23 +343,27 @@ class SharedStore(PartitionStore):
     def _import(self, entry: Entry, message: InstanceCommands, batch: WriteBatch) -> None:
         """Stores each image. If its instance is loaded or the group has had a forced recovery, it
         applies the image's commands instead."""
-        places = range(0)  # the positions of the image's commands in the entry
+        command_indexes = range(0)  # the positions of the image's commands in the entry
         for image in message.images:
             size = image.size
             number = size.number
-            places = range(places.stop, places.stop + image.head.applied_index)
+            command_indexes = range(
+                command_indexes.stop, command_indexes.stop + image.head.applied_index
+            )
             if number in self._loaded or self._recoveries:
                 store = self.partial_instance(number)
-                for place in places:
-                    data = command_at(message, place)
+                for command_index in command_indexes:
+                    data = command_at(message, command_index)
                     self._apply_to(store, entry, data, codec.decode(data), batch)
             else:
-                commands = [command_at(message, places[row.entry_index - 1]) for row in image.rows]
+                commands = [
+                    command_at(message, command_indexes[row.entry_index - 1]) for row in image.rows
+                ]
                 self._store_image(entry, image, commands, batch)
             self.sizes.set(number, size.namespace, size.stored_bytes)
             if size.backlog_records:
                 self.sizes.set_backlog(number, size.backlog_records)
-            if self.proposed.get(number, NOTHING_PROPOSED).last_index == len(places):
+            if self.proposed.get(number, NOTHING_PROPOSED).last_index == len(command_indexes):
                 del self.proposed[number]
             if self.leader_term:
                 self.on_import(self.id_of(number))

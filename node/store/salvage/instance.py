@@ -58,7 +58,7 @@ class Logged(NamedTuple):
 
     group_index: int
     recoveries: int
-    place: int  # among the commands of its entry
+    command_index: int  # among the commands of its entry
 
 
 class GroupLog(NamedTuple):
@@ -229,7 +229,7 @@ class StoredInstance:
     def _data(self, logged: Logged) -> bytes | memoryview:
         entry = self._log.stored.entry(logged.group_index)
         assert entry is not None
-        return command_in(entry, logged.place)
+        return command_in(entry, logged.command_index)
 
     @cached_property
     def _logged_batches(self) -> dict[Batch, list[Logged]]:

@@ -59,10 +59,10 @@ def without_lost_mirror(catalog: TopicCatalog, topic: Topic) -> Topic:
 def listing_page(topic: Topic) -> bytes:
     """Returns the name of the page by which a mirror finds a shared or set-aside copy."""
     if topic.kept_until_ms:
-        place = SET_ASIDE + topic.kept_until_ms.to_bytes(8)
+        location = SET_ASIDE + topic.kept_until_ms.to_bytes(8)
     else:
-        place = SLOT + slot_of_instance(topic.group_ids[0]).to_bytes()
-    return b"m" + topic.mirror.to_bytes(8) + place + topic.number.to_bytes(8)
+        location = SLOT + slot_of_instance(topic.group_ids[0]).to_bytes()
+    return b"m" + topic.mirror.to_bytes(8) + location + topic.number.to_bytes(8)
 
 
 def drop_stale_pages(catalog: TopicCatalog, pages: StoredPages, listed: set[bytes]) -> None:

@@ -18,7 +18,7 @@ from itertools import chain, takewhile
 from typing import Protocol
 
 from cluster.interfaces import CheckpointMeta, Engine, Entry, EntryKind, FrozenState
-from node.base.records.sparse import is_dense, places_of
+from node.base.records.sparse import is_dense, offset_deltas_of
 from node.partition import commands as c
 from node.partition.accounts.account import Cause
 from node.partition.accounts.balance import start_missing_accounts
@@ -221,7 +221,7 @@ def _unreadable(
             batch = bytes(append.batch)
             if is_dense(batch, append.record_count):
                 continue
-            missing &= ~bits_at(places_of(batch), append.record_count)  # It has been compacted.
+            missing &= ~bits_at(offset_deltas_of(batch), append.record_count)  # after compaction
         yield from ((first, last + 1) for first, last in runs(row.base_offset, missing))
 
 

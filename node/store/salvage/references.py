@@ -28,7 +28,7 @@ def references_of(
     for number in numbers:
         for offset, page in pages.starting_with(head_name(number) + keys.REFERENCE):
             reference = Reference.decode(page)
-            yield Referrer(number, int.from_bytes(offset), reference.place), reference
+            yield Referrer(number, int.from_bytes(offset), reference.command_index), reference
 
 
 def mend_references(pages: StoredPages, stored: StoredReplica, numbers: Iterable[int]) -> None:

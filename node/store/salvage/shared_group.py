@@ -116,8 +116,8 @@ class StoredSharedGroup:
             term = entry.term
             command = decode_entry(entry)
             if isinstance(command, InstanceCommands):
-                for place, addressed in enumerate(command.commands):
-                    located = Logged(last_index, recoveries, place)
+                for command_index, addressed in enumerate(command.commands):
+                    located = Logged(last_index, recoveries, command_index)
                     self._logged.setdefault(addressed.number, []).append(located)
             elif command is not None:
                 self._note_changes(command, term, is_saved=last_index <= checkpoint_index)

@@ -88,8 +88,8 @@ class SpareEntries:
             return is_retained and index not in surviving_terms and index not in restored
 
         def next_surviving_term(index: int) -> int | None:
-            place = bisect(surviving, index)
-            return surviving_terms[surviving[place]] if place < len(surviving) else None
+            following = bisect(surviving, index)
+            return surviving_terms[surviving[following]] if following < len(surviving) else None
 
         for copy in self._entry_copies(stored.group_id):
             index = copy.log_index

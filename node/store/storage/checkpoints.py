@@ -376,8 +376,8 @@ class CheckpointStore:
                 raise ValueError("it is missing")
             return unseal(row)
         except (CorruptRow, ValueError) as error:
-            place = f"checkpoint of group {self._group_id}, row {key[8:]!r}"
-            raise CorruptCheckpoint(f"{place}: {error}") from error
+            location = f"checkpoint of group {self._group_id}, row {key[8:]!r}"
+            raise CorruptCheckpoint(f"{location}: {error}") from error
 
 
 def check_page(name: bytes, row: bytes) -> None:

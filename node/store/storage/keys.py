@@ -22,7 +22,7 @@
     ff ff ff ff ff ff ff ff | k           the id of the key that seals the values (value_cipher.py)
     ff ff ff ff ff ff ff ff | t           the node's time and uptime
     ff ff ff ff ff ff ff ff | v ...       which replicas were salvaged (cluster/salvaged.py)
-    ff ff ff ff ff ff ff ff | s  ...      a point of the history: step u32, place in its ring u32
+    ff ff ff ff ff ff ff ff | s  ...      a point of the history: step u32, index in its ring u32
 
 Numbers in keys are big-endian, so that keys sort numerically. No group has the id 2^64-1.
 """

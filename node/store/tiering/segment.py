@@ -79,14 +79,14 @@ class Piece:
         self._ends = array("I", struct.unpack_from(f"<{count}I", data, ends_start))
         self._items = memoryview(data)[ends_start + 4 * count :]
 
-    def place(self, offset: int) -> int:
-        """Returns the place of the last item that begins at or below the offset, or else 0."""
+    def item_index(self, offset: int) -> int:
+        """Returns the index of the last item that begins at or below the offset, or else 0."""
         return max(0, bisect_right(self.offsets, offset) - 1)
 
-    def item(self, place: int) -> bytes:
+    def item(self, item_index: int) -> bytes:
         """Returns a copy, so that a reader that keeps it does not keep the whole piece."""
-        start = self._ends[place - 1] if place else 0
-        return bytes(self._items[start : self._ends[place]])
+        start = self._ends[item_index - 1] if item_index else 0
+        return bytes(self._items[start : self._ends[item_index]])
 
 
 def described(ref: PieceRef) -> str:

@@ -85,11 +85,11 @@ async def test_polling_wakes_no_partition_and_shares_one_sample(s):
 @shop(partitions=3)
 async def test_too_many_subscriptions_give_partial_figures(s):
     await s.queue()
-    places_max, leader_sample.PLACES_MAX = leader_sample.PLACES_MAX, 0
+    limit, leader_sample.SUBSCRIPTION_PARTITIONS_MAX = leader_sample.SUBSCRIPTION_PARTITIONS_MAX, 0
     try:
         response = await s.admin.get_statistics("jobs")
     finally:
-        leader_sample.PLACES_MAX = places_max
+        leader_sample.SUBSCRIPTION_PARTITIONS_MAX = limit
     assert response.subscriptions[0].is_partial
     assert response.topics[0].reported_partitions == 3
 

@@ -227,7 +227,7 @@ async def test_a_settlement_reports_its_loss_and_a_rejection_its_reason(queue):
     receiver = await queue.consumer()
     await queue.send()
     source = receiver.consumption.source
-    assert source.place_of(receiver.unsettled[0]) == (0, 0)
+    assert source.partition_and_offset(receiver.unsettled[0]) == (0, 0)
     await settle(receiver, Disposition.REJECT, reason="poison", on_lost=lambda: lost.append(0))
     (letter,) = await dead.drain()
     assert (b"poison" in letter.SerializeToString(), lost) == (True, [])

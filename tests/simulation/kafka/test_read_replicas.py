@@ -31,7 +31,9 @@ async def test_a_follower_in_the_zone_serves_new_records_at_once(cluster, *, pla
     await api_of(cluster).admin.create_topic(request, ANYONE)
     await produce(cluster.connect(), batch_of(b"a"))
     topology = cluster.nodes[1].services.api.admin.topology
-    (place,) = topology.places(cluster.brokers()[0].catalog.topic_by_name(f"default/{TOPIC}"))
+    (place,) = topology.partition_replicas(
+        cluster.brokers()[0].catalog.topic_by_name(f"default/{TOPIC}")
+    )
     leader, (near, far) = place.leader, set(place.replicas) - {place.leader}
     writer, began = cluster.connect(leader), now()
     assert await zoned(cluster.connect(leader), near, 1, max_wait_ms=9_000) == (near, {})

@@ -79,7 +79,7 @@ async def test_abandoned_queues_hide_neither_a_hung_consumer_nor_a_loss(cluster)
 
 @with_api(nodes=1)
 async def test_a_node_with_too_many_subscriptions_omits_only_the_totals(cluster, *, monkeypatch):
-    monkeypatch.setattr(subscription_metrics, "PLACES_MAX", 0)
+    monkeypatch.setattr(subscription_metrics, "SUBSCRIPTION_PARTITIONS_MAX", 0)
     for queue in await crowd(cluster):
         await queue.get()
     hung = await filled(cluster, "hung", backlog=3)

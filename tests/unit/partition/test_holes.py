@@ -9,7 +9,7 @@ import pytest
 from node.partition.cleanup.consumed import ConsumedBatches
 from node.partition.cleanup.due_trims import DueTrims
 from node.partition.cleanup.holes import HOLES_MAX, Hole, Holes
-from node.partition.cleanup.retention import BatchPlace
+from node.partition.cleanup.retention import BatchLocation
 from node.partition.commands import (
     Append,
     CommitPositions,
@@ -77,14 +77,14 @@ class Partition:
 
     def __init__(self, random: Random) -> None:
         self.machine = PartitionMachine()
-        self.batches: list[BatchPlace] = []
+        self.batches: list[BatchLocation] = []
         self.index = 0
         for _ in range(random.randrange(3, 40)):
             offset, start_bytes = self.machine.next_offset, self.machine.stored_bytes_ever
             size = random.randrange(1, 9)
             self.apply(Append(NOW, b"b" * size, random.choice((1, 3, 5_000))))
             end = self.machine.next_offset
-            self.batches.append(BatchPlace(offset, end, start_bytes, 1, size, self.index))
+            self.batches.append(BatchLocation(offset, end, start_bytes, 1, size, self.index))
         opened = (SessionOpening("a", 0),)
         for name in ("one", "two"):
             self.apply(OpenQueue(NOW, name, 0))
@@ -102,7 +102,7 @@ class Partition:
         assert queue is not None
         self.apply(Deliver(NOW, (QueueUpdate(queue.number, settled=(1, first, count)),)))
 
-    def batch_at(self, offset: int) -> BatchPlace | None:
+    def batch_at(self, offset: int) -> BatchLocation | None:
         """As the store gives it."""
         for batch in self.batches:
             if batch.next_offset > offset and not self.is_gone(batch):
@@ -110,7 +110,7 @@ class Partition:
                 return batch._replace(start_bytes=batch.start_bytes + gone)
         return None
 
-    def is_gone(self, batch: BatchPlace) -> bool:
+    def is_gone(self, batch: BatchLocation) -> bool:
         return self.machine.live_offset(batch.base_offset) >= batch.next_offset
 
 
@@ -162,7 +162,7 @@ def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> No
     for offset in letters:
         partition.apply(Deliver(NOW, (QueueUpdate(number, given_up=(GiveUp(1, offset, 1),)),)))
 
-    def left() -> list[BatchPlace]:
+    def left() -> list[BatchLocation]:
         trim = due.next(
             machine, now, partition.batch_at, cutoff_ms=990, retention_bytes=0, consumed_by=()
         )

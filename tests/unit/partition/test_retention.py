@@ -5,7 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.partition.cleanup.retention import BatchPlace, first_offset_by_bytes, first_offset_by_time
+from node.partition.cleanup.retention import (
+    BatchLocation,
+    first_offset_by_bytes,
+    first_offset_by_time,
+)
 
 SIZES = st.lists(
     st.tuples(st.integers(1, 5), st.integers(0, 100), st.integers(0, 3)), max_size=40
@@ -14,11 +18,11 @@ SIZES = st.lists(
 
 class Rows:
     def __init__(self, sizes: list[tuple[int, int, int]]) -> None:
-        self.batches: list[BatchPlace] = []
+        self.batches: list[BatchLocation] = []
         self.next_offset = self.bytes = time_ms = 0
         for count, size, elapsed_ms in sizes:
             time_ms += elapsed_ms
-            place = BatchPlace(
+            place = BatchLocation(
                 self.next_offset,
                 self.next_offset + count,
                 self.bytes,
@@ -31,7 +35,7 @@ class Rows:
             self.bytes += size
         self.reads = 0
 
-    def find(self, offset: int) -> BatchPlace | None:
+    def find(self, offset: int) -> BatchLocation | None:
         self.reads += 1
         return next((b for b in self.batches if b.next_offset > offset), None)
 

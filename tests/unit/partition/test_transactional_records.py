@@ -13,7 +13,7 @@ from node.partition import transactions
 from node.partition.cleanup import compacted
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.cleanup.holes import Hole
-from node.partition.cleanup.retention import BatchPlace, first_offset_by_time
+from node.partition.cleanup.retention import BatchLocation, first_offset_by_time
 from node.partition.commands import (
     Append,
     Appended,
@@ -283,9 +283,9 @@ def test_aborted_runs_mix_with_compacted_offsets(run_max: int) -> None:
 def test_retention_finds_a_long_aborted_tail_quickly_and_keeps_its_offsets() -> None:
     probes = []
 
-    def find(offset: int) -> BatchPlace | None:
+    def find(offset: int) -> BatchLocation | None:
         probes.append(offset)
-        return BatchPlace(offset, offset + 1, 0, 0, 1, 0) if offset < 70_000 else None
+        return BatchLocation(offset, offset + 1, 0, 0, 1, 0) if offset < 70_000 else None
 
     kept = first_offset_by_time(find, first_offset=0, next_offset=10**6, append_time_ms_min=1)
     assert (kept, len(probes) < 50) == (70_000, True)

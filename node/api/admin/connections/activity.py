@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
-from node.base.records.sparse import is_dense, places_of
+from node.base.records.sparse import is_dense, offset_deltas_of
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.receipts import subscription_of
 from node.store.metadata.topics.names import NAME_BYTES_MAX
@@ -105,9 +105,10 @@ class ClientActivity:
             for leased in ranges:
                 self.delivered += leased.last - leased.first + 1
         elif batch:
-            # A dense batch has a record at each offset. Others list the places that have one.
+            # A dense batch has a record at each offset. Others list the offset deltas that have
+            # one.
             span = delivery.next_offset - delivery.base_offset
-            self.delivered += span if is_dense(batch, span) else len(places_of(batch))
+            self.delivered += span if is_dense(batch, span) else len(offset_deltas_of(batch))
 
     def stored(self, response: wire.ProduceResponse) -> None:
         self.published += response.record_count

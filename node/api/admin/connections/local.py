@@ -41,7 +41,7 @@ _CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
 
 # This returns the name of the queue that a topic and a subscription form, or an empty string.
 QueueNamer = Callable[[str, str], str]
-# Lists are ordered by negated held messages or 0, node, connection, and place in the connection.
+# Lists are ordered by negated held messages or 0, node, connection, and index in the connection.
 SortKey = tuple[int, ...]
 
 
@@ -171,10 +171,10 @@ class LocalConnections:
             consumers = _consumers_of(connection, name_queue)
             if lists_consumers:
                 has_text = selection.has_text(connection_id, connection)
-                for place, consumer in enumerate(consumers):
+                for index, consumer in enumerate(consumers):
                     items_in_turn += 1
                     if selection.matches_consumer(consumer, has_text):
-                        key = 0, node_id, number, place
+                        key = 0, node_id, number, index
                         yield _Listed(key, number, connection, consumer)
             elif selection.matches(connection_id, connection, consumers):
                 rank = -connection.held_messages() if most_held_first else 0

@@ -34,7 +34,7 @@ from node.store.metadata.topics.subscription_settings import QueueRules
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.store.replica.progress import sessionless_consumers_of, stream_position
-from node.store.replica.rows import produced_place
+from node.store.replica.rows import produced_index
 from node.store.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -139,7 +139,7 @@ class Inspection:
             producer = response.producer
             producer.producer_id = append.producer.producer_id
             producer.epoch = append.producer.epoch
-            producer.sequence = append.producer.base_sequence + produced_place(row, offset)
+            producer.sequence = append.producer.base_sequence + produced_index(row, offset)
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
         redrive = provenance.redrive_of(store.machine, row)

@@ -13,7 +13,7 @@ import { href, subscriptionHref, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
-/** @typedef {Api.SubscriptionPartition & {topic: string}} Place */
+/** @typedef {Api.SubscriptionPartition & {topic: string}} Row */
 
 /** @param {{name: string}} props */
 export function Group({ name }) {
@@ -76,19 +76,19 @@ function members({ group, members }) {
 function partitions({ group, members, topics }) {
   const clients = new Map(members.map((it) => [it.member_id, it.instance_id || it.client_id]));
   /** @param {string} label
-   * @param {(it: Place) => number} read */
+   * @param {(it: Row) => number} read */
   const known = (label, read) =>
-    numeric(label, (/** @type {Place} */ it) => (it.error ? undefined : read(it)), countOrUnknown);
-  /** @param {Place} it */
+    numeric(label, (/** @type {Row} */ it) => (it.error ? undefined : read(it)), countOrUnknown);
+  /** @param {Row} it */
   const recordsHref = ({ topic, partition, ack_floor: at }) =>
     topicHref(topic, "records", { partition, start: "offset", at });
   const isShared = group.type === "share";
-  /** @type {import("../components/table.js").Column<Place>} */
+  /** @type {import("../components/table.js").Column<Row>} */
   const holder = isShared
     ? known("Leased", (it) => it.leased_records)
     : { label: "Client", cell: (it) => clients.get(it.session_id) || it.session_id || NONE };
   /** A share group settles records in any order, so the log does not show what is left.
-   * @param {Place} it */
+   * @param {Row} it */
   const remaining = (it) =>
     isShared
       ? it.backlog_records + it.leased_records > 0 &&

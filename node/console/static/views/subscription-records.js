@@ -64,15 +64,15 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const { params } = useRoute();
   const state = knownTab(FILTERS, params.state);
   const at = Number(params.at);
-  const place = {
+  const from = {
     partition: params.partition ? Number(params.partition) : undefined,
     start: { offset: { offset: at }, time: { time_ms: at } }[params.start],
   };
   const metadata = useQuery([topic], (signal) => admin("GetMetadata", { topics: [topic] }, signal));
   const { paging, controls } = useTokenPage();
   const allowed = can("CONSUME", topic, name);
-  const query = useQuery(allowed ? [target, state, place, paging] : null, (signal) =>
-    browse({ ...target, ...place, ...paging, states: STATES[state] }, state === "failing", signal),
+  const query = useQuery(allowed ? [target, state, from, paging] : null, (signal) =>
+    browse({ ...target, ...from, ...paging, states: STATES[state] }, state === "failing", signal),
   );
   if (!allowed)
     return card("", denied("Reading records needs the right to consume the subscription."));

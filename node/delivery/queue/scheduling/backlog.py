@@ -32,7 +32,7 @@ from node.partition.queues.rows import Waiting
 from node.partition.queues.tables import WaitingChanges
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
-_Record = tuple[int, int]  # a row id, and the record's place (its bit number) in that row
+_Record = tuple[int, int]  # a row id, and the record's offset delta (its bit number) in that row
 
 
 class BacklogIndex:
@@ -299,7 +299,8 @@ class OversizedRecords:
         # The withheld records, by the set of limits that they have exceeded.
         self._withheld: dict[frozenset[ReceiveLimits], OrderedDict[_Record, None]] = {}
         self._withheld_bits: dict[int, int] = {}  # by row
-        # By row and place. This outlasts a new offer, or two consumers would reject it in turns.
+        # By row and offset delta. This outlasts a new offer, or two consumers would reject it in
+        # turns.
         self._exceeded: dict[int, dict[int, frozenset[ReceiveLimits]]] = {}
 
     def __len__(self) -> int:
@@ -308,24 +309,24 @@ class OversizedRecords:
     def track(self, row_id: int, row: Waiting | None) -> None:
         if row_id not in self._exceeded:
             return
-        for place in offsets_of(0, self._withheld_bits[row_id] & ~(row.bits if row else 0)):
-            self._release(row_id, place)
+        for delta in offsets_of(0, self._withheld_bits[row_id] & ~(row.bits if row else 0)):
+            self._release(row_id, delta)
         if row is None:
             del self._exceeded[row_id], self._withheld_bits[row_id]
 
     def eligible(self, row_id: int, _row: Waiting, /) -> int:
         return ~self._withheld_bits.get(row_id, 0)
 
-    def add(self, row_id: int, place: int, consumers: Iterable[AttachedConsumer]) -> None:
+    def add(self, row_id: int, delta: int, consumers: Iterable[AttachedConsumer]) -> None:
         """Withholds a record that none of these consumers can receive."""
         exceeded = self._exceeded.setdefault(row_id, {})
-        tried = exceeded.get(place, frozenset()).union(consumer.limits for consumer in consumers)
-        exceeded[place] = tried
-        self._withheld.setdefault(tried, OrderedDict())[row_id, place] = None
-        self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << place
+        tried = exceeded.get(delta, frozenset()).union(consumer.limits for consumer in consumers)
+        exceeded[delta] = tried
+        self._withheld.setdefault(tried, OrderedDict())[row_id, delta] = None
+        self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << delta
 
-    def has_exceeded(self, row_id: int, place: int, limits: ReceiveLimits) -> bool:
-        return limits in self._exceeded.get(row_id, {}).get(place, ())
+    def has_exceeded(self, row_id: int, delta: int, limits: ReceiveLimits) -> bool:
+        return limits in self._exceeded.get(row_id, {}).get(delta, ())
 
     def has_any_for(self, limits: ReceiveLimits) -> bool:
         return any(limits not in tried for tried in self._withheld)
@@ -347,10 +348,10 @@ class OversizedRecords:
         self._withheld_bits = {}
         self._exceeded = {}
 
-    def _release(self, row_id: int, place: int) -> None:
-        tried = self._exceeded[row_id][place]
-        del self._withheld[tried][row_id, place]
+    def _release(self, row_id: int, delta: int) -> None:
+        tried = self._exceeded[row_id][delta]
+        del self._withheld[tried][row_id, delta]
         if not self._withheld[tried]:
             del self._withheld[tried]
-        self._withheld_bits[row_id] ^= 1 << place
+        self._withheld_bits[row_id] ^= 1 << delta
         self._invalidate(row_id)

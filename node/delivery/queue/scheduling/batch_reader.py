@@ -45,14 +45,14 @@ _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many
 
 @dataclass(slots=True)
 class _SubjectMatches:
-    """The result of matching a batch's subjects, from place `first` to `end`, against all subject
-    filters of the partition."""
+    """The result of matching a batch's subjects, from offset delta `first` to `end`, against all
+    subject filters of the partition."""
 
     generation: int  # of the SubjectTrie, whose later patterns are not covered
     first: int
     end: int
-    bits: dict[str, int] = field(default_factory=dict)  # the matching places, by pattern
-    undecided: int = 0  # The trie gave up at these places, so each queue matches them itself.
+    bits: dict[str, int] = field(default_factory=dict)  # the matching offset deltas, by pattern
+    undecided: int = 0  # The trie gave up at these records, so each queue matches them itself.
 
 
 @dataclass(slots=True)
@@ -118,8 +118,7 @@ class BatchCache:
 class BatchReader:
     """Reads the batches of one partition and charges the work to the node's budget.
 
-    A place is the position of a record in its batch. Reads raise CorruptRow, which includes
-    NotCached, or CorruptEntry.
+    Reads raise CorruptRow, which includes NotCached, or CorruptEntry.
     """
 
     def __init__(self, store: PartitionStore, budget: WorkBudget, cache: BatchCache) -> None:
@@ -161,15 +160,15 @@ class BatchReader:
         self.load(stored)
         return self._cache.get(self._owner, stored.base_offset).data or b""
 
-    def select(self, stored: RecordRow, places: Sequence[int]) -> bytes:
-        """Returns a batch of the records at these ascending places."""
+    def select(self, stored: RecordRow, deltas: Sequence[int]) -> bytes:
+        """Returns a batch of the records at these ascending offset deltas."""
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.cutter is None:
             batch.cutter = BatchCutter(self.batch(stored))
             self._cache.grow(
                 batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
             )
-        return batch.cutter.select(places)
+        return batch.cutter.select(deltas)
 
     def scan(self, offset: int) -> Iterator[RecordRow]:
         """Yields the stable batches from the one that holds `offset`."""
@@ -213,11 +212,11 @@ class BatchReader:
     def records(self, stored: RecordRow) -> Sequence[Record]:
         return self._body(stored).records.records
 
-    def records_at(self, stored: RecordRow, places: Sequence[int]) -> Iterable[Record]:
-        """Parses only these ascending places of a batch with very many records."""
+    def records_at(self, stored: RecordRow, deltas: Sequence[int]) -> Iterable[Record]:
+        """Parses only these ascending offset deltas of a batch with very many records."""
         if stored.record_count <= _PARSED_RECORDS_MAX:
-            return map(self.records(stored).__getitem__, places)
-        return RecordBatch.FromString(self.select(stored, places)).records.records
+            return map(self.records(stored).__getitem__, deltas)
+        return RecordBatch.FromString(self.select(stored, deltas)).records.records
 
     def has_keys(self, stored: RecordRow) -> bool:
         batch = self._cache.get(self._owner, stored.base_offset)
@@ -239,29 +238,31 @@ class BatchReader:
             self.budget.spend(HEADERS_US * stored.record_count)
         return batch.names_groups
 
-    def keys(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
-        """Returns the crc32 of the `ordering_key` at each ascending place, or None without one."""
+    def keys(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int | None]:
+        """Returns the crc32 of the `ordering_key` at each ascending offset delta, or None without
+        one."""
         body = self._body(stored)
         if column := body.key_hashes:
-            are_consecutive = places[-1] - places[0] < len(places)
+            are_consecutive = deltas[-1] - deltas[0] < len(deltas)
             hashes = (
-                column[places[0] : places[-1] + 1]
+                column[deltas[0] : deltas[-1] + 1]
                 if are_consecutive
-                else [column[n] for n in places]
+                else [column[n] for n in deltas]
             )
             if all(hashes):  # 0 stands for both an empty key and none
                 return hashes
-        records = map(body.records.records.__getitem__, places)
+        records = map(body.records.records.__getitem__, deltas)
         if row_features(stored) & GROUPED:
-            self.budget.spend(HEADERS_US * len(places))
+            self.budget.spend(HEADERS_US * len(deltas))
             return [None if key is None else crc32(key) for key in map(ordering_key, records)]
         return [crc32(record.key) if record.HasField("key") else None for record in records]
 
     def match(self, stored: RecordRow, pattern: str, first: int, end: int) -> tuple[int, int]:
-        """Matches the subjects from place `first` to `end` against all patterns in `subjects`.
+        """Matches the subjects from offset delta `first` to `end` against all patterns in
+        `subjects`.
 
-        Returns the bits that match `pattern` and the place reached, which is below `end` if one
-        time slice was not enough.
+        Returns the bits that match `pattern` and the offset delta reached, which is below `end` if
+        one time slice was not enough.
         """
         trie = self.subjects
         records = self.records(stored)
@@ -291,13 +292,13 @@ class BatchReader:
         bits = matches.bits.get(pattern, 0)
         end = min(end, matches.end)
         # Match this one pattern where the trie gave up.
-        for place in offsets_of(0, matches.undecided & run_bits(first, end - first)):
-            subject = records[place].subject
+        for delta in offsets_of(0, matches.undecided & run_bits(first, end - first)):
+            subject = records[delta].subject
             if matches_subject(pattern, subject):
-                bits |= 1 << place
+                bits |= 1 << delta
             self.budget.spend(RECORD_US * len(subject) // 4)
             if not has_time():
-                return bits, place + 1
+                return bits, delta + 1
         return bits, end
 
     def _cached_row(self, offset: int) -> RecordRow | None:

@@ -1,7 +1,7 @@
 """Groups records that cannot simply be leased in offset order into waiting rows.
 
 A waiting row holds records that share their priority, due time and tenant. Bit n of its `bits`
-stands for the offset `base_offset + n`. A *place* is the position of a record in its stored batch.
+stands for the offset `base_offset + n`.
 
 `scan_ahead` searches the batches after the queue's cursor for those that need rows. `classify` then
 applies the queue's filters at the cursor, and returns Sorting commands, from which the state
@@ -371,7 +371,8 @@ class Classifier:
         return sorting
 
     def _filter(self, stored: RecordRow, first: int, count: int) -> tuple[int, int]:
-        """Returns the wanted bits from place `first` on, and how many records were examined."""
+        """Returns the wanted bits from offset delta `first` on, and how many records were
+        examined."""
         reader = self._reader
         settings = self._settings
         wanted = run_bits(0, count)
@@ -402,18 +403,18 @@ class Classifier:
         if self._selector is None or self._selector.text != text:
             self._selector = compile_selector(text)
             budget.spend(compiling_us(text))
-        for place in offsets_of(0, wanted):
-            values = selector_lookup(records[first + place])
+        for delta in offsets_of(0, wanted):
+            values = selector_lookup(records[first + delta])
             if not self._selector.selects(values):
-                wanted ^= 1 << place
+                wanted ^= 1 << delta
             budget.spend(values.spent_us)
             if not has_time():
-                return wanted & run_bits(0, place + 1), place + 1
+                return wanted & run_bits(0, delta + 1), delta + 1
         return wanted, count
 
     def _skipped_by_group(self, stored: RecordRow, first: int) -> int:
-        """Returns how many records from place `first` on a Redis group does not want, because it
-        was set to an id that the stream had not reached."""
+        """Returns how many records from offset delta `first` on a Redis group does not want,
+        because it was set to an id that the stream had not reached."""
         group = self._queue.group
         if group is None or not group.last_id:
             return 0
@@ -429,23 +430,23 @@ class Classifier:
         passes = record_filter(text)
         has_time = budget.time_slice()
         cost_us = HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
-        for place in offsets_of(0, wanted):
-            key = stored.base_offset + first + place, text
+        for delta in offsets_of(0, wanted):
+            key = stored.base_offset + first + delta, text
             if self._deciding is None or self._deciding[0] != key:
-                self._deciding = key, passes.steps(records[first + place])
+                self._deciding = key, passes.steps(records[first + delta])
             _, steps = self._deciding
             try:
                 while True:
                     budget.spend(next(steps))
                     if not has_time():
-                        return wanted & run_bits(0, place), place
+                        return wanted & run_bits(0, delta), delta
             except StopIteration as verdict:
                 if not verdict.value:
-                    wanted ^= 1 << place
+                    wanted ^= 1 << delta
             self._deciding = None
             budget.spend(cost_us)
             if not has_time():
-                return wanted & run_bits(0, place + 1), place + 1
+                return wanted & run_bits(0, delta + 1), delta + 1
         return wanted, count
 
     @property
@@ -466,36 +467,36 @@ class Classifier:
             self._add_plain(span, bits)
             return
         shift = span.first - stored.base_offset
-        places = offsets_of(shift, bits)
+        deltas = offsets_of(shift, bits)
         columns = self._reader.columns(stored)
-        self._reader.budget.spend(RECORD_US * len(places))
-        due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)
+        self._reader.budget.spend(RECORD_US * len(deltas))
+        due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, deltas)
         future = [due_ms for due_ms in due if due_ms > now_ms] if self._defers else []
         if future:
             span.deferred_until_ms = min(span.deferred_until_ms or future[0], *future)
-            places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
-            span.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
-            due = [0] * len(places)
-        times_ms = self._expiries_ms(stored, places, now_ms)
+            deltas = [delta for delta, due_ms in zip(deltas, due, strict=True) if due_ms <= now_ms]
+            span.add(_DEFERRED, bits ^ bits_at([n - shift for n in deltas], bits.bit_length()))
+            due = [0] * len(deltas)
+        times_ms = self._expiries_ms(stored, deltas, now_ms)
         keys = zip(
-            priorities_of(columns, places, self._settings),
+            priorities_of(columns, deltas, self._settings),
             [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
             self._expiry_keys(times_ms, now_ms),
-            self._tenants(stored, places),
+            self._tenants(stored, deltas),
             strict=True,
         )
         groups: dict[tuple[int, int, int, int], int] = {}
         earliest_ms: dict[tuple[int, int, int, int], int] = {}
-        for place, key, at_ms in zip(places, keys, times_ms, strict=True):
+        for delta, key, at_ms in zip(deltas, keys, times_ms, strict=True):
             if at_ms and (key not in earliest_ms or at_ms < earliest_ms[key]):
                 earliest_ms[key] = at_ms
-            groups[key] = groups.get(key, 0) | (1 << (place - shift))
+            groups[key] = groups.get(key, 0) | (1 << (delta - shift))
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
             span.add(SchedulingKey(*key), group_bits, earliest_ms.get(key, 0))
 
-    def _expiries_ms(self, stored: RecordRow, places: Sequence[int], now_ms: int) -> list[int]:
-        times = expiries_ms(self._reader, stored, places, self._settings.rules)
+    def _expiries_ms(self, stored: RecordRow, deltas: Sequence[int], now_ms: int) -> list[int]:
+        times = expiries_ms(self._reader, stored, deltas, self._settings.rules)
         if self._settings.rules is None:
             return times
         for n in range(min(self._promised, len(times))):
@@ -512,11 +513,11 @@ class Classifier:
         ends_ms = self._handover_ends_ms
         return [ms if not ms or now_ms < ms <= ends_ms else _ANY_EXPIRY for ms in times_ms]
 
-    def _tenants(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int]:
-        if not places or not self._settings.tenant_header:
-            return bytes(len(places))
-        self._reader.budget.spend(HEADERS_US * len(places))
-        return tenants_of(self._reader.records_at(stored, places), self._settings.tenant_header)
+    def _tenants(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int]:
+        if not deltas or not self._settings.tenant_header:
+            return bytes(len(deltas))
+        self._reader.budget.spend(HEADERS_US * len(deltas))
+        return tenants_of(self._reader.records_at(stored, deltas), self._settings.tenant_header)
 
     def _sorting(self, span: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:
         """Builds the command. Records join an existing row where they can, unless it is

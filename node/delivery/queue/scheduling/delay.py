@@ -29,18 +29,19 @@ _OVERDUE = 0  # in place of a timer's time. No timer is earlier, so none can rep
 
 
 def wall_times_ms(
-    appended_ms: int, at_ms: Sequence[int], after_ms: Sequence[int], places: Sequence[int]
+    appended_ms: int, at_ms: Sequence[int], after_ms: Sequence[int], deltas: Sequence[int]
 ) -> list[int]:
-    """Returns the time of the records at these places of a batch, or 0 for a record without one.
+    """Returns the time of the records at these offset deltas of a batch, or 0 for a record without
+    one.
 
     Each record has an absolute time in `at_ms`, or a time after the append in `after_ms`.
     Times are rounded up to a tick, so that neighbours can share a row and none is early.
     """
-    zeros = [0] * len(places)
+    zeros = [0] * len(deltas)
     if not at_ms and not after_ms:
         return zeros
-    absolute = [at_ms[place] for place in places] if at_ms else zeros
-    relative = [after_ms[place] for place in places] if after_ms else zeros
+    absolute = [at_ms[delta] for delta in deltas] if at_ms else zeros
+    relative = [after_ms[delta] for delta in deltas] if after_ms else zeros
     return [
         -(-(at or appended_ms + after) // TICK_MS) * TICK_MS if at or after else 0
         for at, after in zip(absolute, relative, strict=True)
@@ -185,6 +186,6 @@ class DelayPolicy:
             self._timer_of[row_id] = at_ms
             heappush(self._timers, (at_ms, row_id))
 
-    def _due_ms(self, stored: RecordRow, places: Sequence[int]) -> list[int]:
+    def _due_ms(self, stored: RecordRow, deltas: Sequence[int]) -> list[int]:
         columns = self._reader.columns(stored)
-        return wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, places)
+        return wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, deltas)

@@ -5,7 +5,7 @@ of its records, so that their TTLs take no memory while they wait. When that tim
 reads the others into a timetable. It drops the expired records, and logs the next expiry for its
 successors. Before machine version 27, the records of a row expire together.
 
-`places` are positions of records in their batch, and `Columns` has the batch's times by place.
+`Columns` has a batch's times by offset delta.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _TICKS_PER_TTL = 32
 
 
 def declared_expiries_ms(
-    appended_ms: int, columns: Columns, places: Sequence[int], queue_ttl_ms: int | None
+    appended_ms: int, columns: Columns, deltas: Sequence[int], queue_ttl_ms: int | None
 ) -> list[int]:
     """Returns when records of a declared queue expire, by their own TTL or the queue's; 0 = never.
 
@@ -73,10 +73,10 @@ def declared_expiries_ms(
 
     absolute = columns.expires_at_ms
     relative = columns.ttl_ms
-    due = wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, places)
+    due = wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, deltas)
     record_times = [
-        (absolute[place] if absolute else 0, relative[place] if relative else 0, due_ms)
-        for place, due_ms in zip(places, due, strict=True)
+        (absolute[delta] if absolute else 0, relative[delta] if relative else 0, due_ms)
+        for delta, due_ms in zip(deltas, due, strict=True)
     ]
     # Records usually share their times, so each combination is computed once.
     expiries = {times: expiry_ms(*times) for times in dict.fromkeys(record_times)}
@@ -84,17 +84,17 @@ def declared_expiries_ms(
 
 
 def expiries_ms(
-    reader: BatchReader, stored: RecordRow, places: Sequence[int], rules: QueueRules | None
+    reader: BatchReader, stored: RecordRow, deltas: Sequence[int], rules: QueueRules | None
 ) -> list[int]:
     """Returns when stored records expire in a queue with these rules; 0 = never."""
     appended_ms = stored.append_time_ms
     ttl_ms = None if rules is None else rules.ttl_ms_of(appended_ms)
     if not row_features(stored) & OWN_TIMES:  # The first record stands for all.
-        return declared_expiries_ms(appended_ms, _NO_COLUMNS, [0], ttl_ms) * len(places)
+        return declared_expiries_ms(appended_ms, _NO_COLUMNS, [0], ttl_ms) * len(deltas)
     columns = reader.columns(stored)
     if rules is None:
-        return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, places)
-    return declared_expiries_ms(appended_ms, columns, places, ttl_ms)
+        return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, deltas)
+    return declared_expiries_ms(appended_ms, columns, deltas, ttl_ms)
 
 
 class ExpiryPolicy:
@@ -293,8 +293,8 @@ class ExpiryPolicy:
         bits = sum(1 << bit for bit in spared) if self._shares_expiries else -1
         self._spared_bits[row_id] = self._spared_bits.get(row_id, 0) | bits
 
-    def _times_ms(self, stored: RecordRow, places: Sequence[int]) -> list[int]:
-        return [ms or NEVER_MS for ms in expiries_ms(self._reader, stored, places, self._rules)]
+    def _times_ms(self, stored: RecordRow, deltas: Sequence[int]) -> list[int]:
+        return [ms or NEVER_MS for ms in expiries_ms(self._reader, stored, deltas, self._rules)]
 
     def _next_expiry_ms(self, row_id: int, row: Waiting) -> int:
         """Returns a time before which no further record of the row expires."""

@@ -5,7 +5,7 @@ asks the serving node to reduce a consumer's window to one record. The node conf
 consumer has drained that far, and keeps the window until the leader ends the isolation.
 
 Only a *pooled* consumer, whose node shares one window among the partitions, can confirm. Records
-wait in rows; bit `place` is the offset `base_offset + place`.
+wait in rows; bit `delta` is the offset `base_offset + delta`.
 """
 
 from __future__ import annotations
@@ -94,21 +94,21 @@ class SuspectIsolation:
             while suspects and not (consumer.proposed_records or leases.is_full):
                 row_id, bits, _ = suspects.next()
                 row = self._queue.waiting[row_id]
-                place = first_bit(bits)
+                delta = first_bit(bits)
                 if leases.capacity <= 0 or not backlog.expiry.confirm(row_id, row):
                     return
-                if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
-                    stored = reader.find(row.base_offset + place)
+                if not backlog.oversized.has_exceeded(row_id, delta, consumer.limits):
+                    stored = reader.find(row.base_offset + delta)
                     if groups.detect_in(stored):
                         return  # The queue has message groups, so the next update waives isolation.
-                    if leases.lease_to(consumer, stored, row_id, row, 1 << place):
-                        suspects.take(row_id, 1 << place)
+                    if leases.lease_to(consumer, stored, row_id, row, 1 << delta):
+                        suspects.take(row_id, 1 << delta)
                         self._note_lease(consumer, now_ms)
                         break
-                    consumer.skip(row.base_offset + place)
+                    consumer.skip(row.base_offset + delta)
                 # The record is too large for this consumer. Set it aside, and try the next suspect.
-                backlog.oversized.add(row_id, place, [consumer])
-                suspects.put(row_id, row, bits ^ (1 << place))
+                backlog.oversized.add(row_id, delta, [consumer])
+                suspects.put(row_id, row, bits ^ (1 << delta))
 
     def _adjust_isolations(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""

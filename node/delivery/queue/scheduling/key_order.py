@@ -315,11 +315,11 @@ class KeyOrderPolicy:
             indexed = self._rows.setdefault(row_id, _IndexedRow(row.base_offset))
             self._invalidate(row_id)
             for stored, bits in self._reader.split(row.base_offset, self._unindexed(row_id, row)):
-                places = offsets_of(row.base_offset - stored.base_offset, bits)
-                keys = self._reader.keys(stored, places)
+                deltas = offsets_of(row.base_offset - stored.base_offset, bits)
+                keys = self._reader.keys(stored, deltas)
                 self._index(row_id, zip(offsets_of(row.base_offset, bits), keys, strict=True))
                 indexed.indexed_bits |= bits
-                self._reader.budget.spend(RECORD_US * len(places))
+                self._reader.budget.spend(RECORD_US * len(deltas))
                 if not has_time() and (rest := self._unindexed(row_id, row)):
                     heapreplace(self._new_rows, (row.base_offset + first_bit(rest), row_id))
                     return

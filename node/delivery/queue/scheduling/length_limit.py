@@ -51,7 +51,7 @@ class _Search(NamedTuple):
 
     settings: QueueSettings
     steps: Iterator[int]
-    places: list[int]
+    indexes: list[int]
 
 
 class RequeueGrace:
@@ -213,7 +213,7 @@ class LengthLimit:
                 return False
             sizes = [len(record.value) for record in records_in(append)]
         if append.dedup_ids:
-            sizes = [sizes[place] for place in self._new_places(append)]
+            sizes = [sizes[n] for n in self._new_indexes(append)]
         waiting = self._records_before_append(backlog, rules, consumers)
         is_filtered = settings.subject_filter or settings.filter or settings.selector
         is_plain = not (append.features & _CONDITIONAL or is_filtered)
@@ -223,10 +223,10 @@ class LengthLimit:
         if overflow is not None and append.dedup_ids:
             return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
         if overflow is not None and not is_plain:
-            if (places := self._ready_places(append, settings)) is None:
+            if (indexes := self._ready_indexes(append, settings)) is None:
                 return False
-            sizes = [sizes[place] for place in places]
-            overflow = _among(self._overflow(sizes, rules, waiting), places)
+            sizes = [sizes[n] for n in indexes]
+            overflow = _among(self._overflow(sizes, rules, waiting), indexes)
         if overflow is not None:
             is_exact = self._confirm_exact(
                 backlog, append.stamp.wall_time_ms, can_classify=can_classify
@@ -258,17 +258,17 @@ class LengthLimit:
             waiting = max(0, waiting) + self._queue.dead_letter_records
         return waiting
 
-    def _new_places(self, append: Append) -> Iterator[int]:
+    def _new_indexes(self, append: Append) -> Iterator[int]:
         """Yields the records of an append with `dedup_ids` that are not repeats."""
         machine = self._reader.store.machine
         seen = {dedup_id for one in self._admitted for dedup_id in one.dedup_ids}
-        for place, dedup_id in enumerate(append.dedup_ids):
+        for index, dedup_id in enumerate(append.dedup_ids):
             if not dedup_id:
-                yield place
+                yield index
             elif dedup_id not in seen:
                 seen.add(dedup_id)
                 if not machine.dedup.find(dedup_id, machine.settings, machine.log_time_ms):
-                    yield place
+                    yield index
 
     def _confirm_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
         """Returns whether all counted records are ready. If not, the next updates find out."""
@@ -277,15 +277,15 @@ class LengthLimit:
             return False
         return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
 
-    def _ready_places(self, append: Append, settings: QueueSettings) -> list[int] | None:
-        """Returns the places of the records that will be ready when they are stored, or None if
+    def _ready_indexes(self, append: Append, settings: QueueSettings) -> list[int] | None:
+        """Returns the indexes of the records that will be ready when they are stored, or None if
         the time slice has ended first. The next call for the same batch continues."""
         key = (len(append.batch), crc32(append.batch))
         budget = self._reader.budget
         search = self._searches.pop(key, None)
         if search is None or search.settings != settings:
-            places = list[int]()
-            search = _Search(settings, _find_ready(append, settings, places), places)
+            indexes = list[int]()
+            search = _Search(settings, _find_ready(append, settings, indexes), indexes)
         if len(self._searches) >= _SEARCHES_MAX:
             del self._searches[next(iter(self._searches))]
         self._searches[key] = search
@@ -295,7 +295,7 @@ class LengthLimit:
             if not has_time():
                 return None
         del self._searches[key]
-        return search.places
+        return search.indexes
 
     def _overflow(self, sizes: Sequence[int], rules: QueueRules, waiting: int) -> Overflow | None:
         """Returns None if records of these sizes fit behind the `waiting` ones. That count is
@@ -308,11 +308,11 @@ class LengthLimit:
             if waiting > 0:
                 room_bytes -= self._bytes.total + sum(one.body_bytes for one in self._admitted)
                 room_bytes -= self._unstable.total
-            for place in range(max(0, -waiting), fitting):
-                if sizes[place] > room_bytes:
-                    fitting = place
+            for index in range(max(0, -waiting), fitting):
+                if sizes[index] > room_bytes:
+                    fitting = index
                     break
-                room_bytes -= sizes[place]
+                room_bytes -= sizes[index]
             if not fitting:  # A smaller record behind them may still fit.
                 refused = next((n for n, size in enumerate(sizes) if size <= room_bytes), refused)
         if fitting == len(sizes):
@@ -330,12 +330,12 @@ def _with_room_for_one(rules: QueueRules, body_bytes: int) -> QueueRules:
     return rules
 
 
-def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> Iterator[int]:
-    """Adds to `places` the records that are due, unexpired and pass the queue's filters. Yields
+def _find_ready(append: Append, settings: QueueSettings, indexes: list[int]) -> Iterator[int]:
+    """Adds to `indexes` the records that are due, unexpired and pass the queue's filters. Yields
     estimated microseconds."""
     now_ms = append.stamp.wall_time_ms
     pattern = settings.subject_filter
-    for place, record in enumerate(records_in(append)):
+    for index, record in enumerate(records_in(append)):
         is_due = (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
         is_expired = 0 < record.expires_at_ms <= now_ms
         if (
@@ -344,18 +344,18 @@ def _find_ready(append: Append, settings: QueueSettings, places: list[int]) -> I
             and (not pattern or matches_subject(pattern, record.subject))
             and (yield from predicate_steps(settings.filter, settings.selector, record))
         ):
-            places.append(place)
+            indexes.append(index)
         yield ROW_US
 
 
-def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:
-    """Applies the overflow of the records at these places to their batch, whose others all fit."""
+def _among(overflow: Overflow | None, indexes: Sequence[int]) -> Overflow | None:
+    """Applies the overflow of the records at these indexes to their batch, whose others all fit."""
     if overflow is None:
         return None
-    if fitting := places[overflow.fitting]:
+    if fitting := indexes[overflow.fitting]:
         return Overflow(fitting, 0)
     # Only the unbroken run of ready records at the start of the batch is refused.
-    refused = sum(place == n for n, place in enumerate(places[: overflow.refused]))
+    refused = sum(index == n for n, index in enumerate(indexes[: overflow.refused]))
     return Overflow(0, refused)
 
 

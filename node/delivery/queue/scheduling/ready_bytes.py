@@ -191,8 +191,8 @@ class ReadyBytes:
                 records = self._records(stored)
                 shift = row.base_offset - stored.base_offset
                 for first, last in runs(0, batch_bits):
-                    places = range(first + shift, last + shift + 1)
-                    added = array("I", (len(records[place].value) for place in places))
+                    deltas = range(first + shift, last + shift + 1)
+                    added = array("I", (len(records[delta].value) for delta in deltas))
                     at = _size_index(row.bits, first)
                     sizes[at:at] = added
                     bytes_change += sum(added)
@@ -254,6 +254,6 @@ class UnstableBytes:
         return True
 
 
-def _size_index(bits: int, place: int) -> int:
-    """Returns how many bits are set below `place`, which is that record's index in the sizes."""
-    return (bits & run_bits(0, place)).bit_count()
+def _size_index(bits: int, delta: int) -> int:
+    """Returns how many bits are set below `delta`, which is that record's index in the sizes."""
+    return (bits & run_bits(0, delta)).bit_count()

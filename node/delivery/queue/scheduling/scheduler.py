@@ -727,11 +727,11 @@ class LeaseScheduler:
             rounds -= 1
             row_id, bits, records_max = ready.next()
             row = self._queue.waiting[row_id]
-            place = first_bit(bits)
+            delta = first_bit(bits)
             if not backlog.expiry.confirm(row_id, row):
                 self.plan.is_partial = True  # more rows expired than one time slice could remove
                 return False
-            offset = row.base_offset + place
+            offset = row.base_offset + delta
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
                 if self.groups.detect_in(stored):
@@ -753,8 +753,8 @@ class LeaseScheduler:
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
             else:
-                backlog.oversized.add(row_id, place, leases.consumers)
-                ready.put(row_id, row, bits ^ (1 << place))
+                backlog.oversized.add(row_id, delta, leases.consumers)
+                ready.put(row_id, row, bits ^ (1 << delta))
                 self.plan.is_partial = True  # the unused credit may fit other oversized records
         return True
 

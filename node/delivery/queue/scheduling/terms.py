@@ -36,16 +36,16 @@ def priority_max(settings: QueueSettings) -> int:
 
 
 def priorities_of(
-    columns: Columns, places: Sequence[int], settings: QueueSettings
+    columns: Columns, deltas: Sequence[int], settings: QueueSettings
 ) -> Sequence[int]:
     """Returns the priorities that these records of a batch have in the queue."""
     priorities = columns.priorities
     highest = priority_max(settings)
     if not (priorities and highest):
-        return bytes(len(places))  # all zeros
+        return bytes(len(deltas))  # all zeros
     if settings.high_priority_from:
-        return [highest if priorities[place] >= highest else 0 for place in places]
-    return [min(priorities[place], highest) for place in places]
+        return [highest if priorities[delta] >= highest else 0 for delta in deltas]
+    return [min(priorities[delta], highest) for delta in deltas]
 
 
 def priority_range(batch_features: int, columns: bytes, settings: QueueSettings) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """Reads when the individual records of a waiting row are due, or expire.
 
 A row stores only the earliest such time. The others stay in the record index until that one has
-come. Bit n of a row stands for the offset `base_offset + n`, and n is the record's *place* in it.
+come. Bit n of a row stands for the offset `base_offset + n`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from node.store.storage.record_index import RecordRow
 # A whole timetable takes up to 32 KiB. Among more than so many, each keeps only its next times.
 WHOLE_TIMETABLES_MAX = 64
 TIMES_KEPT = 256
-_PLACE_BITS = 17  # enough for the largest batch
-_PLACE_MASK = (1 << _PLACE_BITS) - 1
-NEVER_MS = (1 << (64 - _PLACE_BITS)) - 1
+_DELTA_BITS = 17  # enough for the largest batch
+_DELTA_MASK = (1 << _DELTA_BITS) - 1
+NEVER_MS = (1 << (64 - _DELTA_BITS)) - 1
 
 # Returns the wall times of the records at these positions of a batch.
 TimesOf = Callable[[RecordRow, Sequence[int]], Sequence[int]]
@@ -37,7 +37,7 @@ class Timetable:
         self.base_offset = row.base_offset
         self.passed_bits = 0
         self._read_bits = 0
-        # Each is `(time << _PLACE_BITS) | place`, which takes 8 bytes and sorts by time.
+        # Each is `(time << _DELTA_BITS) | delta`, which takes 8 bytes and sorts by time.
         self._entries = array("Q")
         self._omitted_from_ms = NEVER_MS  # the earliest time that was read but not kept
 
@@ -48,13 +48,13 @@ class Timetable:
         entries = self._entries
         departed = 0
         for entry in entries:
-            bit = 1 << (entry & _PLACE_MASK)
+            bit = 1 << (entry & _DELTA_MASK)
             if row.bits & bit:
                 break
             self._read_bits &= ~bit
             departed += 1
         del entries[:departed]
-        return min(entries[0] >> _PLACE_BITS if entries else NEVER_MS, self._omitted_from_ms)
+        return min(entries[0] >> _DELTA_BITS if entries else NEVER_MS, self._omitted_from_ms)
 
     def read(
         self,
@@ -72,14 +72,14 @@ class Timetable:
         unread = row.bits & ~self._read_bits
         entries = list[int]()
         for stored, bits in until_miss(reader.split(row.base_offset, unread)):
-            shift = row.base_offset - stored.base_offset  # from a place in the row to the batch's
-            places = offsets_of(shift, bits)
+            shift = row.base_offset - stored.base_offset  # from the row's deltas to the batch's
+            deltas = offsets_of(shift, bits)
             entries += [
-                (min(at_ms, NEVER_MS) << _PLACE_BITS) | (place - shift)
-                for at_ms, place in zip(times_of(stored, places), places, strict=True)
+                (min(at_ms, NEVER_MS) << _DELTA_BITS) | (delta - shift)
+                for at_ms, delta in zip(times_of(stored, deltas), deltas, strict=True)
             ]
             unread ^= bits
-            reader.budget.spend(RECORD_US * len(places))
+            reader.budget.spend(RECORD_US * len(deltas))
             if not has_time():
                 break
         if entries:
@@ -88,15 +88,16 @@ class Timetable:
         return not unread
 
     def advance(self, now_ms: int, timetable_count: int) -> dict[int, int]:
-        """Extends `passed_bits` after a complete `read`. Returns the added times by place."""
+        """Extends `passed_bits` after a complete `read`. Returns the added times by offset
+        delta."""
         entries = self._entries
-        count = bisect_left(entries, (now_ms + 1) << _PLACE_BITS)
-        passed = {entry & _PLACE_MASK: entry >> _PLACE_BITS for entry in entries[:count]}
+        count = bisect_left(entries, (now_ms + 1) << _DELTA_BITS)
+        passed = {entry & _DELTA_MASK: entry >> _DELTA_BITS for entry in entries[:count]}
         if passed:
             self.passed_bits |= bits_at(list(passed), max(passed) + 1)
         end = len(entries)
         if timetable_count > WHOLE_TIMETABLES_MAX and end > count + TIMES_KEPT:
             end = count + TIMES_KEPT
-            self._omitted_from_ms = min(self._omitted_from_ms, entries[end] >> _PLACE_BITS)
+            self._omitted_from_ms = min(self._omitted_from_ms, entries[end] >> _DELTA_BITS)
         self._entries = entries[count:end]
         return passed

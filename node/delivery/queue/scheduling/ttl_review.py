@@ -256,16 +256,16 @@ class TtlReview:
         """Returns the correct expiries of the row's records in one batch, each with its bits."""
         if row_features(stored) & OWN_TIMES:
             shift = row.base_offset - stored.base_offset
-            places = list(offsets_of(shift, bits))  # the positions of the records in the batch
+            deltas = list(offsets_of(shift, bits))  # the positions of the records in the batch
             columns = self._reader.columns(stored)
-            record_bits = [1 << (place - shift) for place in places]
+            record_bits = [1 << (delta - shift) for delta in deltas]
         else:  # No record has a delay or TTL of its own, so the first one stands for all.
-            places = [0]
+            deltas = [0]
             columns = Columns()
             record_bits = [bits]
-        self._reader.budget.spend(RECORD_US * len(places))
+        self._reader.budget.spend(RECORD_US * len(deltas))
         ttl_ms = None if self._rules is None else self._rules.ttl_ms_of(stored.append_time_ms)
-        expiries_ms = declared_expiries_ms(stored.append_time_ms, columns, places, ttl_ms)
+        expiries_ms = declared_expiries_ms(stored.append_time_ms, columns, deltas, ttl_ms)
         return zip(expiries_ms, record_bits, strict=True)
 
 

@@ -134,14 +134,14 @@ class HeldRuns:
 def cut_from(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
     """Removes the leased offsets from `end` on, and returns them."""
     cut = []
-    for place in reversed(range(len(delivery.ranges))):
-        leased = delivery.ranges[place]
+    for index in reversed(range(len(delivery.ranges))):
+        leased = delivery.ranges[index]
         if leased.last >= end:
             cut.append(OffsetSettlement(max(leased.first, end), leased.last, Disposal.UNSENT))
             if leased.first < end:
                 leased.last = end - 1
             else:
-                del delivery.ranges[place]
+                del delivery.ranges[index]
     return cut
 
 

@@ -45,13 +45,13 @@ class _Round:
     """Holds one request to a partition, and for each column the indexes of its results."""
 
     request: own.SettleRequest
-    places: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
+    indexes_by_column: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
     named: set[int] = field(default_factory=set)  # the ids of all leases that it settles
     whole: set[int] = field(default_factory=set)  # leases that are settled without ranges
 
     def result_indexes(self) -> list[int]:
         """Returns the indexes in the order of the leader's outcomes."""
-        return [place for column in _COLUMNS for place in self.places.get(column, ())]
+        return [index for column in _COLUMNS for index in self.indexes_by_column.get(column, ())]
 
     def admit(self, settlement: pb.Settlement) -> bool:
         """Registers a settlement, or returns False if it needs a new round.
@@ -105,15 +105,15 @@ class SettlementPlan:
         if self.answered is not None:
             self.outcomes = outcomes
             return
-        for place, outcome in zip(current.result_indexes(), outcomes, strict=True):
-            self.results[place].outcome = outcome  # type: ignore[assignment]
+        for index, outcome in zip(current.result_indexes(), outcomes, strict=True):
+            self.results[index].outcome = outcome  # type: ignore[assignment]
 
     def fail(self, partition: int, refused: RequestRefused) -> None:
         """Sets the error in the results of all rounds that the partition has not answered."""
         self.error = refused
         for unanswered in self.rounds[partition]:
-            for place in unanswered.result_indexes():
-                self.results[place].error.CopyFrom(refused.error)
+            for index in unanswered.result_indexes():
+                self.results[index].error.CopyFrom(refused.error)
 
 
 def plan_settlements(
@@ -222,7 +222,7 @@ def _add_to_round(
         if count > RECORDS_MAX:  # No lease is that large.
             result.outcome = int(SettlementOutcome.NOT_FOUND)  # type: ignore[assignment]
             continue
-        current.places[column].append(len(results) - 1)
+        current.indexes_by_column[column].append(len(results) - 1)
         match action:
             case "ack":
                 request.settled.extend((lease_id, first, count))

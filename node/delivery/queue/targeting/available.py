@@ -85,11 +85,12 @@ class AvailableRows:
         return min(self.end, (block + 1) * BLOCK_OFFSETS), self._blocks[block]
 
     def locate(self, offset: int) -> tuple[int, int]:
-        """Returns the block of an offset, and its place in that block."""
+        """Returns the block of an offset, and its offset delta in that block."""
         return divmod(offset, BLOCK_OFFSETS)
 
     def bits_in(self, block: int) -> int:
-        """Returns the places of a block's records, and perhaps of some that have left since."""
+        """Returns the offset deltas of a block's records, and perhaps of some that have left
+        since."""
         if (bits := self.block_bits.get(block)) is None:
             bits = 0
             first = block * BLOCK_OFFSETS

@@ -2,8 +2,8 @@
 
 Request/reply clients use a new selector for each request. The index is a by-product of their
 searches, so it reads nothing itself and stays empty on a queue without such selectors. Records are
-addressed by a *block*, which is a range of offsets, and a *place* in it. In a set of records, bit n
-stands for place n. A record that the index does not know is evaluated as usual.
+addressed by a *block*, which is a range of offsets, and an offset delta in it. In a set of records,
+bit n stands for offset delta n. A record that the index does not know is evaluated as usual.
 
 An *identifier* is a header or property that a selector names, and a *fingerprint* is a 32-bit hash
 of its value. A record cannot match `id = 'x'` if its fingerprint for `id` differs from that of 'x'.
@@ -42,13 +42,13 @@ _STALE_BYTES_MAX = 64 << 10
 class _Column:
     """Holds one identifier's fingerprints in one block, in the order in which they were read."""
 
-    known: int = 0  # has a bit for each of `places`
-    places: array[int] = field(default_factory=lambda: array("H"))
+    known: int = 0  # has a bit for each of `deltas`
+    deltas: array[int] = field(default_factory=lambda: array("H"))
     fingerprints: array[int] = field(default_factory=lambda: array("I"))
 
     @property
     def size_bytes(self) -> int:
-        return _COLUMN_BYTES + _RECORD_BYTES * len(self.places)
+        return _COLUMN_BYTES + _RECORD_BYTES * len(self.deltas)
 
 
 class EqualityIndex:
@@ -67,7 +67,7 @@ class EqualityIndex:
             dropped = self.columns.pop(next(iter(self.columns)))
             self.size_bytes -= sum(column.size_bytes for column in dropped.values())
 
-    def add(self, name: str, block: int, place: int, values: Values) -> None:
+    def add(self, name: str, block: int, delta: int, values: Values) -> None:
         """Indexes one identifier of a record, unless it was evicted or the index is full."""
         columns = self.columns.get(name)
         if columns is None or self.size_bytes >= BYTES_MAX:
@@ -75,9 +75,9 @@ class EqualityIndex:
         if (column := columns.get(block)) is None:
             column = columns[block] = _Column()
             self.size_bytes += _COLUMN_BYTES
-        if not (column.known >> place) & 1:
-            column.known |= 1 << place
-            column.places.append(place)
+        if not (column.known >> delta) & 1:
+            column.known |= 1 << delta
+            column.deltas.append(delta)
             column.fingerprints.append(fingerprint(values[name]))
             self.size_bytes += _RECORD_BYTES
             values.spent_us += _FINGERPRINT_US
@@ -90,8 +90,8 @@ class EqualityIndex:
     def prune(self, block: int, records: int) -> None:
         """Forgets a block if it indexes far more than the `records` that are left in it."""
         columns = (by_block[block] for by_block in self.columns.values() if block in by_block)
-        places_max = _STALE_FACTOR * records + _STALE_RECORDS_MAX
-        if any(len(column.places) > places_max for column in columns):
+        deltas_max = _STALE_FACTOR * records + _STALE_RECORDS_MAX
+        if any(len(column.deltas) > deltas_max for column in columns):
             self.forget(block)
 
     def trim(self, records: int) -> None:
@@ -122,16 +122,16 @@ class IndexedSelector:
         self._excluded = 0
         self._searched: dict[str, tuple[_Column, int]] = {}
 
-    def selects(self, block: int, place: int, values: Values) -> bool:
+    def selects(self, block: int, delta: int, values: Values) -> bool:
         """Works like `Selector.selects`. A match is not indexed, because it is about to leave."""
         if self.selector.selects(values):
             return True
         for name in self._wanted:
-            self._index.add(name, block, place, values)
+            self._index.add(name, block, delta, values)
         return False
 
     def excluded(self, block: int) -> int:
-        """Returns the places of a block whose records are known not to match, as bits."""
+        """Returns the offset deltas of a block whose records are known not to match, as bits."""
         if block != self._block:
             self._block = block
             self._excluded = 0
@@ -144,22 +144,22 @@ class IndexedSelector:
             searched_column, start = self._searched.get(name, (column, 0))
             if searched_column is not column:  # The block was forgotten and indexed again.
                 start = 0
-            self._searched[name] = column, len(column.places)
-            places = column.places[start:]
-            if not places:
+            self._searched[name] = column, len(column.deltas)
+            deltas = column.deltas[start:]
+            if not deltas:
                 continue
             fingerprints = column.fingerprints[start:]
             if self._may_contain(fingerprints, wanted):
-                undecided.append((places, fingerprints, wanted, column.known))
+                undecided.append((deltas, fingerprints, wanted, column.known))
             else:
-                self._excluded |= _bits(places) if start else column.known
+                self._excluded |= _bits(deltas) if start else column.known
         # Comparing record by record is slow, and needless if another identifier has excluded them
         # all.
-        for places, fingerprints, wanted, known in undecided:
+        for deltas, fingerprints, wanted, known in undecided:
             if known & ~self._excluded:
-                self._budget.spend(1 + len(places) // _COMPARED_PER_US)
+                self._budget.spend(1 + len(deltas) // _COMPARED_PER_US)
                 differs = [value not in wanted for value in fingerprints]
-                self._excluded |= _bits(array("H", compress(places, differs)))
+                self._excluded |= _bits(array("H", compress(deltas, differs)))
         return self._excluded
 
     def _may_contain(self, fingerprints: array[int], wanted: frozenset[int]) -> bool:
@@ -173,5 +173,5 @@ class IndexedSelector:
         return any(array("I", [value]).tobytes() in data for value in wanted)
 
 
-def _bits(places: array[int]) -> int:
-    return bits_at(places, max(places) + 1) if places else 0
+def _bits(deltas: array[int]) -> int:
+    return bits_at(deltas, max(deltas) + 1) if deltas else 0

@@ -54,15 +54,16 @@ class GroupKeys:
         self._reader.budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
         return any(record.HasField("key") for record in records_in(append))
 
-    def at(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
-        """Returns the crc32 of the group at each ascending place of a batch that has groups."""
+    def at(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int | None]:
+        """Returns the crc32 of the group at each ascending offset delta of a batch that has
+        groups."""
         reader = self._reader
         by_key = self.settings.message_groups
         if not row_features(stored) & GROUPED:
-            return reader.keys(stored, places) if by_key else [None] * len(places)
-        reader.budget.spend(HEADERS_US * len(places))
+            return reader.keys(stored, deltas) if by_key else [None] * len(deltas)
+        reader.budget.spend(HEADERS_US * len(deltas))
         records = reader.records(stored)
-        groups = (group_of(records[place], by_key=by_key) for place in places)
+        groups = (group_of(records[delta], by_key=by_key) for delta in deltas)
         return [None if group is None else crc32(group) for group in groups]
 
     @property

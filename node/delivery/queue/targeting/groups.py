@@ -330,12 +330,12 @@ class MessageGroups:
 
     def _by_key(self, stored: RecordRow, base_offset: int, bits: int) -> dict[int, int]:
         shift = base_offset - stored.base_offset
-        places = offsets_of(shift, bits)
+        deltas = offsets_of(shift, bits)
         by_key = dict[int, int]()
-        for place, key in zip(places, self.keys.at(stored, places), strict=True):
+        for delta, key in zip(deltas, self.keys.at(stored, deltas), strict=True):
             if key is not None:
-                by_key[key] = by_key.get(key, 0) | (1 << (place - shift))
-        self.reader.budget.spend(RECORD_US * len(places))
+                by_key[key] = by_key.get(key, 0) | (1 << (delta - shift))
+        self.reader.budget.spend(RECORD_US * len(deltas))
         return by_key
 
     def _reduce(self, claims: dict[int, _Claim], row_id: int, claim: _Claim, bits: int) -> None:
@@ -439,14 +439,14 @@ class MessageGroups:
         if not self.keys.detect_in(stored):
             return offered, 0
         shift = self.available.rows[row_id].base_offset - stored.base_offset
-        places = offsets_of(shift, lowest(offered, records_max + self._ahead))
+        deltas = offsets_of(shift, lowest(offered, records_max + self._ahead))
         new_max = 1 + self.count(session) // _GROUPS_PER_NEW_ONE if has_rivals else records_max
         new_max = min(new_max, GROUPS_MAX - len(self._groups) + len(self._idle))
         can_divert = self.diverted.size_bytes < DIVERTED_BYTES_MAX
         taken = 0
         new: set[int] = set()  # the keys of the groups that the session would begin
         refused: dict[Group, int] = {}
-        for place, key in zip(places, self.keys.at(stored, places), strict=True):
+        for delta, key in zip(deltas, self.keys.at(stored, deltas), strict=True):
             group = None if key is None else self._groups.get(key)
             if group is None and key is not None and self.keys.are_held:
                 if self.is_full:
@@ -456,13 +456,13 @@ class MessageGroups:
             if group is not None and (group.blocks or group.session != session):
                 if not can_divert:
                     break
-                refused[group] = refused.get(group, 0) | (1 << (place - shift))
+                refused[group] = refused.get(group, 0) | (1 << (delta - shift))
                 continue
             if group is None and key is not None and key not in new:
                 if len(new) >= new_max or not (new or may_begin()):
                     break
                 new.add(key)
-            taken |= 1 << (place - shift)
+            taken |= 1 << (delta - shift)
             records_max -= 1
             if not records_max:
                 break
@@ -470,7 +470,7 @@ class MessageGroups:
             self._idle.pop(group, None)
             self.diverted.add(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
-        self.reader.budget.spend(_EXAMINE_US + RECORD_US * len(places) + ROW_US * len(refused))
+        self.reader.budget.spend(_EXAMINE_US + RECORD_US * len(deltas) + ROW_US * len(refused))
         return taken, sum(refused.values())
 
     def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:

@@ -159,19 +159,19 @@ class SelectorScan:
         row = available.rows[row_id]
         until_us = budget.spent_us + _STEP_US
         # Other scans may have read these records since this one has entered their block.
-        block, place = available.locate(offset)
+        block, delta = available.locate(offset)
         if excluded := selector.excluded(block):
-            block_start = offset - place
+            block_start = offset - delta
             self.unexamined.discard(row_id, _relative_to_row(excluded, block_start, row))
             budget.spend(ROW_US)
         examined = 0
         matched = 0
         candidates = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
-        for place, record in until_miss(_records_of(row, candidates, reader)):
+        for delta, record in until_miss(_records_of(row, candidates, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
-            if selector.selects(*available.locate(row.base_offset + place), values):
-                matched |= 1 << place
-            examined |= 1 << place
+            if selector.selects(*available.locate(row.base_offset + delta), values):
+                matched |= 1 << delta
+            examined |= 1 << delta
             budget.spend(_RECORD_US + values.spent_us)
             if budget.spent_us >= until_us:
                 break
@@ -186,7 +186,7 @@ class SelectorScan:
         available = self._available
         start = self.position
         self.position, row_ids = available.block_from(start)
-        block, place = available.locate(self.position - 1)
+        block, delta = available.locate(self.position - 1)
         reader.budget.spend(ROW_US)
         excluded = self._compiled(reader).excluded(block) if row_ids else 0
         if excluded:
@@ -194,7 +194,7 @@ class SelectorScan:
             reader.budget.spend(0 if is_cached else len(row_ids))
             if not available.bits_in(block) & ~excluded:
                 return  # The index excludes the whole block.
-        block_start = self.position - 1 - place
+        block_start = self.position - 1 - delta
         for row_id in row_ids:
             row = available.rows[row_id]
             passed = below(row, self.position) & ~below(row, start)
@@ -219,9 +219,9 @@ def _relative_to_row(bits: int, base_offset: int, row: Waiting) -> int:
 
 
 def _records_of(row: Waiting, bits: int, reader: BatchReader) -> Iterator[tuple[int, Record]]:
-    """Yields records with their places in the row."""
+    """Yields records with their offset deltas in the row."""
     for stored, batch_bits in reader.split(row.base_offset, bits):
         records = reader.records(stored)
         shift = row.base_offset - stored.base_offset
-        for place in offsets_of(0, batch_bits):
-            yield place, records[place + shift]
+        for delta in offsets_of(0, batch_bits):
+            yield delta, records[delta + shift]

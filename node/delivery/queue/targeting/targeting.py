@@ -502,25 +502,25 @@ class Targeting:
         return bits
 
     def _set_aside(
-        self, consumer: AttachedConsumer, leases: LeaseBuilder, row_id: int, place: int
+        self, consumer: AttachedConsumer, leases: LeaseBuilder, row_id: int, delta: int
     ) -> None:
         """Deals with a record that is too large for the consumer."""
         row = self._available.rows[row_id]
         backlog = self.backlog
         scan = self._scan_of.get(consumer.number)
-        offset = row.base_offset + place
+        offset = row.base_offset + delta
         stored = self.reader.find(offset)
         is_held_up = self.groups is not None and self.groups.hold_up(stored, offset)
         if is_held_up or scan is not None:
             consumer.skip(offset)
             leases.count += 1
             if scan is not None and not is_held_up:
-                scan.matches.discard(row_id, 1 << place)
-        elif leases.lease_waiting(stored, row_id, row, 1 << place):
-            backlog.withhold(row_id, 1 << place)
+                scan.matches.discard(row_id, 1 << delta)
+        elif leases.lease_waiting(stored, row_id, row, 1 << delta):
+            backlog.withhold(row_id, 1 << delta)
         else:
-            backlog.oversized.add(row_id, place, leases.consumers)
-            backlog.ready.withhold(row_id, 1 << place)
+            backlog.oversized.add(row_id, delta, leases.consumers)
+            backlog.ready.withhold(row_id, 1 << delta)
 
 
 def _share_of(scan: SelectorScan, shares: dict[SelectorScan, int]) -> int:

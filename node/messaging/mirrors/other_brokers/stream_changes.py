@@ -276,10 +276,10 @@ class _RisingSearch:
                 self._ids = index.row_ids(store, row)
                 self._base_offset = row.base_offset
                 self.reach = self._ids[len(self._ids) - 1]
-        place = bisect_left(self._ids, entry_id)
-        offset = store.machine.live_offset(self._base_offset + place)
-        is_live = place < len(self._ids) and offset == self._base_offset + place
-        return offset, is_live and self._ids[place] == entry_id
+        delta = bisect_left(self._ids, entry_id)
+        offset = store.machine.live_offset(self._base_offset + delta)
+        is_live = delta < len(self._ids) and offset == self._base_offset + delta
+        return offset, is_live and self._ids[delta] == entry_id
 
 
 def _offset_before(group: StreamGroup, entry_id: int) -> int:

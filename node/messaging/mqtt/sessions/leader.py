@@ -26,7 +26,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
-from node.base.records.sparse import places_of
+from node.base.records.sparse import offset_deltas_of
 from node.base.rpc.errors import RequestRefused, of_reply
 from node.log.produce.pauses import LaggingQueues
 from node.log.read.local import Cursor, LocalSource
@@ -454,7 +454,7 @@ def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> 
         result.records.extend(records)
         return
     unsettled = queue.settled.unsettled(base, run_bits(0, delivery.next_offset - base))
-    for delta, record in zip(places_of(delivery.batch), records, strict=True):
+    for delta, record in zip(offset_deltas_of(delivery.batch), records, strict=True):
         is_unsettled = (unsettled >> delta) & 1
         if is_unsettled and base + delta not in queue.cancelled:
             result.offsets.append(base + delta)

@@ -87,10 +87,10 @@ class ReceiptStore:
         does not keep it from the others."""
         part = list[RoutedMessage]()
         count = 0
-        for place, message in enumerate(messages, 1):
+        for number, message in enumerate(messages, 1):
             part.append(message)
             count += len(message.route.topic_ids)
-            if count >= SLICE_QUEUES or place == len(messages):
+            if count >= SLICE_QUEUES or number == len(messages):
                 deadline = Deadline(_TIMEOUT_S)
                 await retry(partial(self._store_slice, part, deadline), deadline, on=RequestRefused)
                 part = []

@@ -67,13 +67,13 @@ class CursorBuffer:
 
     def __init__(self, counters: NodeCounters) -> None:
         self.batches: deque[ReadBatch] = deque()
-        self.place = 0  # the index of the next record in the first batch
+        self.record_index = 0  # of the next record in the first batch
         self.size_bytes = 0
         self._counters = counters
 
     @property
     def record_count(self) -> int:
-        return sum(len(batch.records) for batch in self.batches) - self.place
+        return sum(len(batch.records) for batch in self.batches) - self.record_index
 
     def append(self, batch: ReadBatch) -> None:
         self.batches.append(batch)
@@ -84,7 +84,7 @@ class CursorBuffer:
 
     def drop_first(self) -> None:
         batch = self.batches.popleft()
-        self.place = 0
+        self.record_index = 0
         self.size_bytes -= batch.size_bytes
         batch.holders -= 1
         if not batch.holders:
@@ -98,8 +98,8 @@ class CursorBuffer:
         """Returns the first buffered offset of each partition, or else its offset in `end`."""
         positions = list(end)
         for batch in reversed(self.batches):
-            place = self.place if batch is self.batches[0] else 0
-            positions[batch.partition] = batch.offsets[place]
+            record_index = self.record_index if batch is self.batches[0] else 0
+            positions[batch.partition] = batch.offsets[record_index]
         return tuple(positions)
 
     def truncate(self, bytes_max: int, end: Positions, *, records_min: int) -> Positions:
@@ -108,12 +108,12 @@ class CursorBuffer:
         kept: list[ReadBatch] = []
         while self.batches:
             batch = self.batches[0]
-            part = batch.part(self.place, bytes_max, records_min=0 if kept else records_min)
+            part = batch.part(self.record_index, bytes_max, records_min=0 if kept else records_min)
             if part.records:
                 kept.append(part)
             bytes_max -= part.size_bytes
-            self.place += len(part.records)
-            if self.place < len(batch.records):
+            self.record_index += len(part.records)
+            if self.record_index < len(batch.records):
                 break
             self.drop_first()
         positions = self.first_positions(end)

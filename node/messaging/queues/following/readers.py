@@ -398,8 +398,8 @@ class TopicCursor(ReadOnlySource):
                 self._readers.schedule(self)
                 break
             batch = buffer.batches[0]
-            offset = batch.offsets[buffer.place]
-            record = batch.records[buffer.place]
+            offset = batch.offsets[buffer.record_index]
+            record = batch.records[buffer.record_index]
             self._pass_record(batch)
             count = 1 if self._replay is None else self._replayed(self._replay, batch, offset)
             if not count:
@@ -443,8 +443,8 @@ class TopicCursor(ReadOnlySource):
         return self._selector.selects(values), 1 + values.spent_us
 
     def _pass_record(self, batch: ReadBatch) -> None:
-        self._buffer.place += 1
-        if self._buffer.place == len(batch.records):
+        self._buffer.record_index += 1
+        if self._buffer.record_index == len(batch.records):
             self._buffer.drop_first()
             if self.reader is not None and not self.is_full:
                 self.reader.has_room.set()

@@ -1,7 +1,7 @@
 """Orders the waiting messages of a transient queue: delayed, ready in memory, or spilled.
 
-A message's *place* is its sort key. It is the number of its arrival among the messages of its
-priority, less the priority in the high bits, so higher priorities come first.
+A message's sort key is the number of its arrival among the messages of its priority, less the
+priority in the high bits, so higher priorities come first.
 
 A *spilled* message is stored in a *page* on disk (spill.py), which must be loaded to read it.
 """
@@ -28,7 +28,7 @@ class HeldMessage:
     """Represents one message of a transient queue. It is also the receipt of its deliveries."""
 
     data: bytes  # a serialized Record, unless the message is in a page
-    place: int  # Lower ones are delivered first.
+    sort_key: int  # Lower ones are delivered first.
     body_bytes: int
     expires_at: float  # in the loop's time
     page: SpillPage | None = None
@@ -38,13 +38,13 @@ class HeldMessage:
     is_ready: bool = False
 
     def __lt__(self, other: object) -> bool:
-        return False  # A heap can have a stale entry at the same place.
+        return False  # A heap can have a stale entry at the same sort key.
 
-    def has(self, place: int) -> bool:
+    def has(self, sort_key: int) -> bool:
         """Returns whether a heap entry that refers to this message is still valid."""
         return self.is_ready
 
-    def content_at(self, place: int) -> bytes | None:
+    def content_at(self, sort_key: int) -> bytes | None:
         return self.content()
 
     def content(self) -> bytes | None:
@@ -56,34 +56,34 @@ class HeldMessage:
 
 @dataclass(slots=True, eq=False)
 class SpilledRun:
-    """Stands for undelivered messages that have consecutive places and entries in one page, so
+    """Stands for undelivered messages that have consecutive sort keys and entries in one page, so
     that a spilled message takes no memory of its own."""
 
     page: SpillPage
     index: int  # of its first message among the page's entries
-    place: int  # of its first message
+    sort_key: int  # of its first message
     count: int = 0
     body_bytes: int = 0
 
     def __lt__(self, other: object) -> bool:
         return False
 
-    def has(self, place: int) -> bool:
-        return place < self.place + self.count
+    def has(self, sort_key: int) -> bool:
+        return sort_key < self.sort_key + self.count
 
-    def content_at(self, place: int) -> bytes | None:
+    def content_at(self, sort_key: int) -> bytes | None:
         entries = self.page.entries
-        return None if entries is None else entries[self.index + place - self.place][0]
+        return None if entries is None else entries[self.index + sort_key - self.sort_key][0]
 
 
-# Both kinds have `has` and `content_at`, which take the place of one message.
+# Both kinds have `has` and `content_at`, which take the sort key of one message.
 ReadyEntry = HeldMessage | SpilledRun
 
 
 class ReadySpan(NamedTuple):
     """Describes a `HeldMessage` or a `SpilledRun` at one moment."""
 
-    place: int
+    sort_key: int
     length: int
     data: bytes
     page: SpillPage | None
@@ -95,7 +95,7 @@ class ReadyMessages:
     """Keeps messages by priority and arrival, so that a requeued one returns to its place.
 
     A message that is removed from the middle leaves a stale entry in the heap. `on_push` is called
-    with a place and its entry when a message becomes ready or moves to another entry.
+    with a sort key and its entry when a message becomes ready or moves to another entry.
     """
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class ReadyMessages:
         self._count = 0  # of messages, including each one in a run
         self._stale = 0  # the calls of `remove` since the heap was last rebuilt
         self.on_push: Callable[[int, ReadyEntry], None] | None = None
-        self._heap: list[tuple[int, ReadyEntry]] = []  # (place, entry)
+        self._heap: list[tuple[int, ReadyEntry]] = []  # (sort key, entry)
         self._arrivals: dict[int, int] = {}  # the number of messages so far, by priority
         self._last_runs: dict[int, SpilledRun] = {}  # the runs that may grow, by priority
         # The `_arrivals` and the time of the latest `limit_expiry`.
@@ -123,13 +123,13 @@ class ReadyMessages:
     def spans(self) -> list[ReadySpan]:
         """Returns the messages in their order, in a form that later deliveries do not change."""
         return [
-            ReadySpan(entry.place, 1, entry.data, entry.page, entry.index, entry.deliveries)
+            ReadySpan(entry.sort_key, 1, entry.data, entry.page, entry.index, entry.deliveries)
             if isinstance(entry, HeldMessage)
-            else ReadySpan(entry.place, entry.count, b"", entry.page, entry.index, 0)
-            for entry in sorted(self._live(), key=lambda entry: entry.place)
+            else ReadySpan(entry.sort_key, entry.count, b"", entry.page, entry.index, 0)
+            for entry in sorted(self._live(), key=lambda entry: entry.sort_key)
         ]
 
-    def next_place(self, priority: int) -> int:
+    def next_sort_key(self, priority: int) -> int:
         arrivals = self._arrivals.get(priority, 0) + 1
         self._arrivals[priority] = arrivals
         return arrivals - (priority << _PRIORITY_SHIFT)
@@ -143,7 +143,7 @@ class ReadyMessages:
         head = self._head()
         if self._expiry_limit is not None and isinstance(head, HeldMessage):
             arrived, at = self._expiry_limit
-            negated_priority, arrival = divmod(head.place, 1 << _PRIORITY_SHIFT)
+            negated_priority, arrival = divmod(head.sort_key, 1 << _PRIORITY_SHIFT)
             if arrival <= arrived.get(-negated_priority, 0):
                 head.expires_at = min(head.expires_at, at)
         return head
@@ -151,8 +151,8 @@ class ReadyMessages:
     def _head(self) -> ReadyEntry | None:
         """Skips stale entries, and splits the first message off a run whose page is loaded."""
         while self._heap:
-            place, head = self._heap[0]
-            if head.has(place):
+            sort_key, head = self._heap[0]
+            if head.has(sort_key):
                 break
             heapq.heappop(self._heap)
         else:
@@ -163,36 +163,36 @@ class ReadyMessages:
         if entries is None:
             return head
         _, body_bytes, expires_at = entries[head.index]
-        message = HeldMessage(b"", head.place, body_bytes, expires_at, head.page, head.index)
+        message = HeldMessage(b"", head.sort_key, body_bytes, expires_at, head.page, head.index)
         message.is_ready = True
-        self._heap[0] = message.place, message
+        self._heap[0] = message.sort_key, message
         head.index += 1
-        head.place += 1
+        head.sort_key += 1
         head.count -= 1
         head.body_bytes -= body_bytes
         if head.count:
-            heapq.heappush(self._heap, (head.place, head))
+            heapq.heappush(self._heap, (head.sort_key, head))
         if self.on_push is not None:
-            self.on_push(message.place, message)
+            self.on_push(message.sort_key, message)
         return message
 
-    def split(self, run: SpilledRun, place: int) -> HeldMessage:
+    def split(self, run: SpilledRun, sort_key: int) -> HeldMessage:
         """Gives one message of a loaded run its own entry, and those behind it another run."""
         assert run.page.entries is not None
-        index = run.index + place - run.place
+        index = run.index + sort_key - run.sort_key
         end = run.index + run.count
         _, body_bytes, expires_at = run.page.entries[index]
-        message = HeldMessage(b"", place, body_bytes, expires_at, run.page, index, is_ready=True)
-        rest = SpilledRun(run.page, index + 1, place + 1, end - index - 1)
+        message = HeldMessage(b"", sort_key, body_bytes, expires_at, run.page, index, is_ready=True)
+        rest = SpilledRun(run.page, index + 1, sort_key + 1, end - index - 1)
         if run.body_bytes:
             rest.body_bytes = sum(size for _, size, _ in run.page.entries[index + 1 : end])
-        run.count = place - run.place
+        run.count = sort_key - run.sort_key
         run.body_bytes -= body_bytes + rest.body_bytes
         parts: list[ReadyEntry] = [message, rest] if rest.count else [message]
         for part in parts:
-            heapq.heappush(self._heap, (part.place, part))
+            heapq.heappush(self._heap, (part.sort_key, part))
             if self.on_push is not None:
-                self.on_push(part.place, part)
+                self.on_push(part.sort_key, part)
         return message
 
     def remove(self, message: HeldMessage) -> None:
@@ -202,16 +202,16 @@ class ReadyMessages:
         self.body_bytes -= message.body_bytes
         self._stale += 1
         if 2 * self._stale > len(self._heap) + _STALE_MAX:
-            self._heap = sorted((entry.place, entry) for entry in self._live())
+            self._heap = sorted((entry.sort_key, entry) for entry in self._live())
             self._stale = 0
 
     def push(self, message: HeldMessage) -> None:
         self._count += 1
         self.body_bytes += message.body_bytes
         message.is_ready = True
-        heapq.heappush(self._heap, (message.place, message))
+        heapq.heappush(self._heap, (message.sort_key, message))
         if self.on_push is not None:
-            self.on_push(message.place, message)
+            self.on_push(message.sort_key, message)
 
     def push_spilled(self, message: HeldMessage, page: SpillPage) -> None:
         """Adds a new message, which is the last entry of its page, without keeping the object."""
@@ -220,16 +220,16 @@ class ReadyMessages:
             run is None
             or run.page is not page
             or run.count <= 0  # It is used up, and may have left the heap.
-            or run.place + run.count != message.place
+            or run.sort_key + run.count != message.sort_key
         ):
-            run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.place)
-            heapq.heappush(self._heap, (run.place, run))
+            run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.sort_key)
+            heapq.heappush(self._heap, (run.sort_key, run))
         run.count += 1
         run.body_bytes += message.body_bytes
         self._count += 1
         self.body_bytes += message.body_bytes
         if self.on_push is not None:
-            self.on_push(message.place, run)
+            self.on_push(message.sort_key, run)
 
     def pop(self) -> None:
         """Removes what `head` has returned."""
@@ -254,7 +254,7 @@ class ReadyMessages:
 
     def _live(self) -> list[ReadyEntry]:
         """Returns each valid entry once. A requeued message can be in the heap twice."""
-        return list(dict.fromkeys(entry for place, entry in self._heap if entry.has(place)))
+        return list(dict.fromkeys(entry for sort_key, entry in self._heap if entry.has(sort_key)))
 
 
 class DelayedMessages:

@@ -102,8 +102,8 @@ class QueueIntake:
         priority = record.priority
         if priority:
             priority = min(priority, self._settings.config.priority_max)
-        place = dispatcher.ready.next_place(priority)
-        message = HeldMessage(data, place, len(record.value), now + ttl_ms / 1000)
+        sort_key = dispatcher.ready.next_sort_key(priority)
+        message = HeldMessage(data, sort_key, len(record.value), now + ttl_ms / 1000)
         refused = self._storage.store(
             message, priority, has_receiver=receiver is not None, is_committed=is_committed
         )

@@ -260,7 +260,7 @@ class InMemoryQueue:
 
     async def browse(self) -> AsyncIterator[SourcedMessage]:
         """Yields the messages that are ready now, and leaves them in the queue. Their receipts are
-        their places. It may skip those that are consumed meanwhile."""
+        their sort keys. It may skip those that are consumed meanwhile."""
         seen = 0
         for span in self._dispatcher.ready.spans():
             for step in range(span.length):
@@ -272,8 +272,8 @@ class InMemoryQueue:
                     data = await self._storage.fetch(span.page, span.first_index + step)
                 if data is None:
                     break
-                place = (0, abs(span.place + step))
-                yield SourcedMessage(Record.FromString(data), span.deliveries + 1, place)
+                receipt = (0, abs(span.sort_key + step))
+                yield SourcedMessage(Record.FromString(data), span.deliveries + 1, receipt)
 
     async def count_ready(self) -> int:
         return self.message_count
@@ -281,8 +281,8 @@ class InMemoryQueue:
     def has_ready(self) -> bool:
         return bool(self._dispatcher.ready)
 
-    def place_of(self, receipt: HeldMessage) -> tuple[int, int]:
-        return 0, abs(receipt.place)
+    def partition_and_offset(self, receipt: HeldMessage) -> tuple[int, int]:
+        return 0, abs(receipt.sort_key)
 
     # --- settling --------------------------------------------------------------------------------
 

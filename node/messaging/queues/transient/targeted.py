@@ -1,7 +1,7 @@
 """Matches a transient queue's messages to consumers when a plain rotation is not enough.
 
 A consumer with a *selector* takes only matching messages. The messages of a *group* stay with one
-consumer. A consumer that *takes over* excludes all others. backlog.py explains the *places* of
+consumer. A consumer that *takes over* excludes all others. backlog.py explains the sort keys of
 messages and the *runs* of spilled ones.
 """
 
@@ -47,7 +47,7 @@ class _Consumer:
     is_awake: bool = False
     unsettled: int = 0
     groups: int = 0  # the number that are assigned to it
-    # A heap of (place, entry). For a run, the place is that of its next message to examine.
+    # A heap of (sort key, entry). For a run, the sort key is that of its next message to examine.
     entries: list[tuple[int, ReadyEntry]] | None = None
     runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
 
@@ -91,7 +91,7 @@ class TargetedConsumers:
         self._groups: OrderedDict[bytes, _Group] = OrderedDict()  # least recent first
         # The consumer and the group of each unsettled message.
         self._held: dict[HeldMessage, tuple[_Consumer, bytes | None]] = {}
-        self._equalities = EqualityIndex()  # by the places of the messages
+        self._equalities = EqualityIndex()  # by the sort keys of the messages
         self._work = work
         ready.on_push = self._pushed
 
@@ -226,7 +226,7 @@ class TargetedConsumers:
             if group.was_refused:
                 self.restart()
 
-    def _pushed(self, place: int, entry: ReadyEntry) -> None:
+    def _pushed(self, sort_key: int, entry: ReadyEntry) -> None:
         """Adds a ready message to each consumer's heap, or drops a heap that is mostly stale."""
         for consumer in self._rotation:
             entries = consumer.entries
@@ -235,7 +235,7 @@ class TargetedConsumers:
             if len(entries) > 2 * self._ready.entry_count + _STALE_MAX:
                 consumer.entries = None
                 continue
-            heappush(entries, (place, entry))
+            heappush(entries, (sort_key, entry))
             if isinstance(entry, SpilledRun):
                 consumer.runs.add(entry)
 
@@ -248,50 +248,52 @@ class TargetedConsumers:
             self._work.spend(len(entries) // _LISTED_ENTRIES_PER_US)
         self._equalities.trim(len(self._ready))
         block = None
-        excluded = 0  # a bitmap of the block's places that the index rules out for the selector
+        excluded = 0  # a bitmap of the block's sort keys that the index rules out for the selector
         while entries and not self.is_out_of_time:
-            place, entry = entries[0]
+            sort_key, entry = entries[0]
             page = entry.page
-            if consumer.indexed is not None and block != place // BLOCK_OFFSETS:
-                block = place // BLOCK_OFFSETS
+            if consumer.indexed is not None and block != sort_key // BLOCK_OFFSETS:
+                block = sort_key // BLOCK_OFFSETS
                 excluded = consumer.indexed.excluded(block)
             self._work.spend(1)
-            if isinstance(entry, SpilledRun) and place < entry.place:
-                heapreplace(entries, (entry.place, entry))  # The run has lost its first messages.
-            elif not entry.has(place) or (page is not None and page.is_lost):
+            if isinstance(entry, SpilledRun) and sort_key < entry.sort_key:
+                heapreplace(entries, (entry.sort_key, entry))  # Its first messages have left.
+            elif not entry.has(sort_key) or (page is not None and page.is_lost):
                 heappop(entries)  # The message has left the queue, or cannot be read.
                 if isinstance(entry, SpilledRun):
                     consumer.runs.discard(entry)
-            elif excluded and (skipped := first_bit(~excluded >> place % BLOCK_OFFSETS)):
-                # `skipped` counts the consecutive excluded places from this one on.
+            elif excluded and (skipped := first_bit(~excluded >> sort_key % BLOCK_OFFSETS)):
+                # `skipped` counts the consecutive excluded sort keys from this one on.
                 if isinstance(entry, HeldMessage):
                     heappop(entries)
                 else:
-                    heapreplace(entries, (min(place + skipped, entry.place + entry.count), entry))
-            elif (data := entry.content_at(place)) is None:
+                    heapreplace(
+                        entries, (min(sort_key + skipped, entry.sort_key + entry.count), entry)
+                    )
+            elif (data := entry.content_at(sort_key)) is None:
                 assert page is not None
                 self._load(page)
                 return None
             elif isinstance(entry, HeldMessage):
                 record = self._parsed(data)
-                if self._accepts(consumer, record, place, entry.deliveries):
+                if self._accepts(consumer, record, sort_key, entry.deliveries):
                     return entry, record
                 heappop(entries)
             else:
                 record = self._parsed(data)
-                if self._accepts(consumer, record, place, deliveries=0):
-                    return self._ready.split(entry, place), record
-                heapreplace(entries, (place + 1, entry))
+                if self._accepts(consumer, record, sort_key, deliveries=0):
+                    return self._ready.split(entry, sort_key), record
+                heapreplace(entries, (sort_key + 1, entry))
         return None
 
     def _parsed(self, data: bytes) -> Record:
         self._work.spend(_PARSE_US + len(data) // BYTES_PER_US)
         return Record.FromString(data)
 
-    def _accepts(self, consumer: _Consumer, record: Record, place: int, deliveries: int) -> bool:
+    def _accepts(self, consumer: _Consumer, record: Record, sort_key: int, deliveries: int) -> bool:
         if consumer.indexed is not None:
             values = selector_lookup(record, deliveries + 1)
-            is_selected = consumer.indexed.selects(*divmod(place, BLOCK_OFFSETS), values)
+            is_selected = consumer.indexed.selects(*divmod(sort_key, BLOCK_OFFSETS), values)
             self._work.spend(values.spent_us)
             if not is_selected:
                 return False

@@ -181,10 +181,10 @@ class Feed:
         message.record = record
         if not message.message_id:
             message.message_id = generated_id(
-                self.origin.storage_id, *self.source.place_of(receipt)
+                self.origin.storage_id, *self.source.partition_and_offset(receipt)
             )
         if self.origin.is_stream:
-            _, offset = self.source.place_of(receipt)
+            _, offset = self.source.partition_and_offset(receipt)
             message.properties[STREAM_OFFSET] = offset
         is_own = self._is_own is not None and self._is_own(message)
         if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):

@@ -59,16 +59,16 @@ def lacks_holding_queue(message: Message, copies: tuple[Copy, ...]) -> bool:
     return _fits_record(timing) and timing.delay_ms > 0
 
 
-def scheduled_copy(message: Message, copy: Copy, place: int) -> Record | CreateScheduleRequest:
+def scheduled_copy(message: Message, copy: Copy, copy_index: int) -> Record | CreateScheduleRequest:
     """Returns the record to store now, or the schedule to create. Raises DestinationError.
 
     A topic's message goes to those who subscribe when it is due. It therefore waits in the topic's
     holding queue, and needs a schedule if there is none.
 
-    `place` is the index of the copy among those of the message, and makes its job id unique.
+    `copy_index` gives each copy of a message its own job id.
     """
     timing = _timing(message)
-    job_id = short_id(f"{message.message_id}/{place}" if place else message.message_id)
+    job_id = short_id(f"{message.message_id}/{copy_index}" if copy_index else message.message_id)
     message = replace(message, properties={**message.properties, JOB_ID: job_id})
     ttl_ms = message.expires_at_ms - message.timestamp_ms if message.timestamp_ms else 0
     has_queue = copy.queue or copy.holding

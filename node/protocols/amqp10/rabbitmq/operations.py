@@ -192,7 +192,7 @@ class Operations:
             )
             topic = topics.get(info.topic)
             if isinstance(topic, Topic):
-                placement = topology.places(topic)[0]
+                placement = topology.partition_replicas(topic)[0]
                 return placement.leader or placement.replicas[0], list(placement.replicas)
         node_id = info.exclusive_node_id or self._peer.parts.node.config.node_id
         return node_id, [node_id]

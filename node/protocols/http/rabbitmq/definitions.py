@@ -181,8 +181,8 @@ def _parameters(policies: list[Policy], hosts: list[VirtualHost]) -> list[JsonOb
 
 def _parameter(operator_policy: Policy) -> JsonObject:
     value = policy_item(operator_policy)
-    place = {"vhost": value.pop("vhost"), "name": value.pop("name")}
-    return {**place, "component": "operator_policy", "value": value}
+    identity = {"vhost": value.pop("vhost"), "name": value.pop("name")}
+    return {**identity, "component": "operator_policy", "value": value}
 
 
 def _queue(info: QueueInfo) -> JsonObject:

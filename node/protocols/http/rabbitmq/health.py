@@ -49,7 +49,7 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     critical = []
     topics = await topology.all_topics(call.context) + topology.stand_ins()
     for count, topic in enumerate(topics, 1):
-        for partition in topology.places(topic):
+        for partition in topology.partition_replicas(topic):
             live_nodes = [*map(topology.node_of, partition.live_replicas)]
             if _is_needed_for_majority(own, live_nodes, len(partition.replicas)):
                 critical.append({"name": topic.name, "type": "quorum"})

@@ -143,12 +143,12 @@ async def _add_nodes(
     topics = await topology.find_topics(replicated, call.context, within_s=0, is_for_sending=False)
     for name, topic in topics.items():
         if isinstance(topic, Topic):
-            place = topology.places(topic)[0]
+            partition = topology.partition_replicas(topic)[0]
             replicated[name] |= {
-                "node": name_of(place.leader or place.replicas[0]),
-                "leader": name_of(place.leader) if place.leader else None,
-                "members": [*map(name_of, place.replicas)],
-                "online": [*map(name_of, place.live_replicas)],
+                "node": name_of(partition.leader or partition.replicas[0]),
+                "leader": name_of(partition.leader) if partition.leader else None,
+                "members": [*map(name_of, partition.replicas)],
+                "online": [*map(name_of, partition.live_replicas)],
             }
 
 

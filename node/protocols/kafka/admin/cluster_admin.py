@@ -116,5 +116,9 @@ class ClusterRequests(KafkaModule):
         return wire.AlterReplicaLogDirsResponse(results=rows)
 
     def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:
-        places = self._topology.places(topic) if isinstance(topic, Topic) else []
-        return {n for n, place in enumerate(places) if self._config.node_id in place.replicas}
+        partitions = self._topology.partition_replicas(topic) if isinstance(topic, Topic) else []
+        return {
+            n
+            for n, partition in enumerate(partitions)
+            if self._config.node_id in partition.replicas
+        }

@@ -1,8 +1,8 @@
 """Serves AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders.
 
 A *move* takes a partition's replicas from its `present` nodes to its `desired` ones. Unlike in
-Kafka, all partitions of a topic have one replication factor. A partition's *place* has its leader
-and its replicas, of which the first is the preferred leader.
+Kafka, all partitions of a topic have one replication factor. A partition's first replica is the
+preferred leader.
 
 `outcome` calls a function, and returns its success or refusal as the fields of a response row.
 """
@@ -14,7 +14,7 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
-from node.api.topics.topology import REPLICATION_FACTOR_MAX, PartitionMove, PartitionPlace, Topic
+from node.api.topics.topology import REPLICATION_FACTOR_MAX, PartitionMove, PartitionReplicas, Topic
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
@@ -185,32 +185,43 @@ class PlacementRequests(KafkaModule):
         if isinstance(found, RequestRefused):
             return dict.fromkeys(asked or (), await outcome(call, _refuse, found))
         topic = found
-        places = self._topology.places(found)
+        partitions = self._topology.partition_replicas(found)
         if asked is None:
-            asked = (index for index, place in enumerate(places) if _needs_election(kind, place))
+            asked = (
+                index
+                for index, partition in enumerate(partitions)
+                if _needs_election(kind, partition)
+            )
 
         async def elect(index: int) -> tuple[int, _Fields]:
-            return index, await outcome(call, self._elect, call, kind, topic, places, index)
+            return index, await outcome(call, self._elect, call, kind, topic, partitions, index)
 
         return dict(await ask_each(list(asked), elect))
 
     async def _elect(
-        self, call: KafkaCall, kind: int, topic: Topic, places: list[PartitionPlace], index: int
+        self,
+        call: KafkaCall,
+        kind: int,
+        topic: Topic,
+        partitions: list[PartitionReplicas],
+        index: int,
     ) -> None:
         if kind not in (_PREFERRED, _UNCLEAN):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, f"there is no election type {kind}")
         _check_partition(topic, index)
-        place = places[index]
-        if not _needs_election(kind, place):
-            raise KafkaRefused(KafkaCode.ELECTION_NOT_NEEDED, f"node {place.leader} is the leader")
+        partition = partitions[index]
+        if not _needs_election(kind, partition):
+            raise KafkaRefused(
+                KafkaCode.ELECTION_NOT_NEEDED, f"node {partition.leader} is the leader"
+            )
         if kind == _UNCLEAN:
             text = "only a majority elects a leader: start the nodes that are down, or use recovery"
             raise KafkaRefused(KafkaCode.ELIGIBLE_LEADERS_NOT_AVAILABLE, text)
         unavailable = KafkaCode.PREFERRED_LEADER_NOT_AVAILABLE
-        if not place.leader:
+        if not partition.leader:
             raise KafkaRefused(unavailable, "there is no majority")
-        preferred = place.replicas[0]
-        if preferred not in place.live_voters:
+        preferred = partition.replicas[0]
+        if preferred not in partition.live_voters:
             raise KafkaRefused(unavailable, f"node {preferred} is not in sync")
         request = pb.TransferLeaderRequest(topic=topic.name, partition=index, to_node_id=preferred)
         try:
@@ -246,8 +257,8 @@ def _common_count(topic: Topic, wanted: _Targets) -> int:
     return min(counts) if is_complete and len(counts) == 1 else 0
 
 
-def _needs_election(kind: int, place: PartitionPlace) -> bool:
-    return not place.leader or (kind != _UNCLEAN and place.leader != place.replicas[0])
+def _needs_election(kind: int, partition: PartitionReplicas) -> bool:
+    return not partition.leader or (kind != _UNCLEAN and partition.leader != partition.replicas[0])
 
 
 async def _election_result(call: KafkaCall, name: str, results: Mapping[int, _Fields]) -> Any:

@@ -11,7 +11,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.base.records.batches import BatchCutter
-from node.base.records.sparse import batch_count, places_of
+from node.base.records.sparse import batch_count, offset_deltas_of
 from node.base.work.steps import Steps
 from node.protocols.kafka.batches.batch_encoder import encode_steps
 from node.v1 import wire_pb2 as wire
@@ -104,7 +104,7 @@ def _leased_parts(
         runs = [range(first, last + 1) for first, last, *_ in group]
         if number not in cutters:
             batch = delivery.batch
-            stored_records = batch_count(batch) or len(places_of(batch))
+            stored_records = batch_count(batch) or len(offset_deltas_of(batch))
             if sum(map(len, runs)) == stored_records:
                 yield delivery
                 continue

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from node.base.records import batches
 from node.base.records.ingest import FEATURES, BatchLimits, BatchRefused, ingest
 from node.base.work.steps import completed
-from node.partition.append_runs import run_places
+from node.partition.append_runs import dedup_ranges
 from node.partition.commands import Reason
 from quorumq.v1 import records_pb2
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
@@ -87,16 +87,16 @@ def test_a_split_loses_nothing_and_keeps_the_order(
     records = [Record(key=key, value=b"%d" % place) for place, key in enumerate(keys)]
     shares = split(batch_of(*records, is_compressed=is_compressed, has_hashes=has_hashes))
     assert [s.partition for s in shares] == sorted({s.partition for s in shares})
-    places = [place for share in shares for place in share.places]
+    places = [place for share in shares for place in share.request_indexes]
     assert sorted(places) == list(range(len(keys)))
     for share in shares:
-        assert list(share.places) == sorted(share.places)
+        assert list(share.request_indexes) == sorted(share.request_indexes)
         ingest(share.batch, LIMITS, has_producer=False)
         if len(shares) > 1:
-            assert values(share.batch) == [b"%d" % place for place in share.places]
+            assert values(share.batch) == [b"%d" % place for place in share.request_indexes]
             hashes = list(RecordBatch.FromString(share.batch).key_hashes)
-            assert hashes == (list(share.places) if has_hashes else [])
-        for place in share.places:
+            assert hashes == (list(share.request_indexes) if has_hashes else [])
+        for place in share.request_indexes:
             (alone,) = split(batch_of(records[place]))
             assert alone.partition == share.partition
 
@@ -111,7 +111,7 @@ def test_a_request_that_is_split_has_a_limit_of_its_own() -> None:
     """Each record is looked at, which holds up the whole node."""
     at_most = [Record()] * batches.SPLIT_RECORDS_MAX
     (share,) = split(batch_of(*at_most))
-    assert len(share.places) == batches.SPLIT_RECORDS_MAX
+    assert len(share.request_indexes) == batches.SPLIT_RECORDS_MAX
     with pytest.raises(BatchRefused, match="10000 are allowed") as caught:
         split(batch_of(*at_most, Record()))
     assert caught.value.reason is Reason.BATCH_TOO_LARGE
@@ -158,14 +158,14 @@ def test_what_a_producer_says_of_its_batch_comes_with_the_last_command() -> None
 
 def runs_of(batch):
     _, dedup_ids = ingest(batch, LIMITS, has_producer=True)
-    parts = completed(batches.divide(batch, list(run_places(dedup_ids))))
+    parts = completed(batches.divide(batch, list(dedup_ranges(dedup_ids))))
     return [ingest(part, LIMITS, has_producer=True) for part in parts]
 
 
 def test_a_batch_with_dedup_ids_has_no_limit_of_its_own() -> None:
     batch = batch_of(*[Record()] * 1_499, Record(dedup_id="x"))
     assert [part.record_count for part, _ in runs_of(batch)] == [1_499, 1]
-    assert sum(len(share.places) for share in split(batch)) == 1_500
+    assert sum(len(share.request_indexes) for share in split(batch)) == 1_500
 
 
 @pytest.mark.parametrize("is_compressed", [False, True])
