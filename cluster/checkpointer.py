@@ -21,7 +21,7 @@ from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-_DELETED_RUNS_PER_BATCH = 500  # runs of entries
+_DELETED_RANGES_PER_BATCH = 500  # ranges of entries
 _SWEEP_TICKS = 200  # a sweep visits every group once within this time
 _SWEEP_INTERVAL_TICKS = 20  # the minimum even for few groups, since a visit may take a millisecond
 _REPLAY_CHECK_TICKS = 10  # between estimates of a restart's replay work
@@ -179,7 +179,7 @@ class Checkpointer:
             if group.failure is not None:
                 return
             batch = self._engine.new_batch()
-            if not group.delete_finished(batch, count_max=_DELETED_RUNS_PER_BATCH):
+            if not group.delete_finished(batch, count_max=_DELETED_RANGES_PER_BATCH):
                 return
             self._engine.write(batch)
 

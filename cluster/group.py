@@ -566,13 +566,13 @@ class Group:
         self.checkpoint_index = meta.index
 
     def delete_finished(self, batch: WriteBatch, *, count_max: int) -> bool:
-        """Deletes up to `count_max` runs of entries that hold no live records, are covered by the
+        """Deletes up to `count_max` ranges of entries that hold no live records, are covered by the
         checkpoint and precede the Raft log. Returns False if there were none."""
         below = min(self.checkpoint_index + 1, self.log.first_index)
-        runs = self.machine.take_finished(below, count_max)
-        if runs:
-            self.log.delete_runs(batch, runs)
-        return bool(runs)
+        ranges = self.machine.take_finished(below, count_max)
+        if ranges:
+            self.log.delete_ranges(batch, ranges)
+        return bool(ranges)
 
     @property
     def reusable_index(self) -> int:

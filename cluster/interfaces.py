@@ -281,10 +281,10 @@ class LogStore(Protocol):
     def delete_history(self, batch: WriteBatch, below: int) -> None:
         """Deletes the stored entries with index < min(below, first_index)."""
 
-    def delete_runs(self, batch: WriteBatch, runs: Sequence[tuple[int, int, int]]) -> None:
+    def delete_ranges(self, batch: WriteBatch, ranges: Sequence[tuple[int, int, int]]) -> None:
         """Deletes ranges of entries below first_index.
 
-        Each run is (first, last, approximate bytes). A size of 0 means all that is stored there.
+        Each range is (first, last, approximate bytes). A size of 0 means all that is stored there.
         """
 
     def repair(self, batch: WriteBatch, entry: Entry) -> None:
@@ -465,9 +465,10 @@ class Machine(Protocol):
         """
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """Returns runs of entries below `below` without live records, for `LogStore.delete_runs`.
+        """Returns ranges of entries below `below` without live records, for
+        `LogStore.delete_ranges`.
 
-        They can be deleted once a durable checkpoint includes their effects. Each run is returned
+        They can be deleted once a durable checkpoint includes their effects. Each range is returned
         only once.
         """
 

@@ -22,7 +22,7 @@ from cluster.token_bucket import TokenBucket
 _SLICE_S = 0.02
 _BURST_S = 0.05  # It makes up for late timers. A longer burst would delay live traffic.
 _RATE_WINDOW_S, _RATE_STEP_S = 10.0, 0.5
-_GAP_S = 5.0  # Transfers that follow each other within this time are summed as one run.
+_GAP_S = 5.0  # Transfers that follow each other within this time are summed as one wave.
 
 
 class TransferKind(Enum):
@@ -89,7 +89,7 @@ class _Meter:
         return now
 
 
-class _Run:
+class _Wave:
     """Sums the transfers of one kind since there last were none."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ class Transfer:
     apply while it `is_urgent`."""
 
     def __init__(
-        self, transfers: Transfers, run: _Run, kind: TransferKind, group_id: int, total_bytes: int
+        self, transfers: Transfers, wave: _Wave, kind: TransferKind, group_id: int, total_bytes: int
     ) -> None:
         self.kind = kind
         self.group_id = group_id
@@ -112,7 +112,7 @@ class Transfer:
         self.done_bytes = 0
         self.is_urgent = False
         self._transfers = transfers
-        self._run = run
+        self._wave = wave
         self.meter = _Meter()
 
     async def pace(self, size: int, *, unless: Callable[[], bool] = lambda: False) -> None:
@@ -124,15 +124,15 @@ class Transfer:
         `added_bytes` to the work."""
         if size or added_bytes:
             self.done_bytes += size
-            self._run.done_bytes += size
+            self._wave.done_bytes += size
             self._transfers.copied_bytes[self.kind] += size
             self.meter.add(size, added_bytes)
-            self._run.meter.add(size, added_bytes)
+            self._wave.meter.add(size, added_bytes)
 
     def take_back(self, size: int) -> None:
         """Records that `size` of the bytes that counted as done must be copied again."""
         self.done_bytes -= size
-        self._run.done_bytes -= size
+        self._wave.done_bytes -= size
 
     @property
     def is_running(self) -> bool:
@@ -144,8 +144,8 @@ class Transfer:
         return self.meter.progress(self.done_bytes, total, running=running, waiting=1 - running)
 
     def end(self) -> None:
-        del self._run.transfers[self]
-        self._run.ended_at = _now()
+        del self._wave.transfers[self]
+        self._wave.ended_at = _now()
 
 
 class Transfers:
@@ -153,7 +153,7 @@ class Transfers:
 
     def __init__(self) -> None:
         self.copied_bytes = dict.fromkeys(TransferKind, 0)  # since the node started
-        self._runs = {kind: _Run() for kind in TransferKind}
+        self._waves = {kind: _Wave() for kind in TransferKind}
         self._bucket: TokenBucket | None = None
         self._lock = asyncio.Lock()
 
@@ -172,9 +172,9 @@ class Transfers:
         if bytes_per_s == self.limit_bytes_per_s:
             return
         self._bucket = TokenBucket(bytes_per_s, bytes_per_s * _BURST_S) if bytes_per_s else None
-        for run in self._runs.values():  # The former rates would give wrong predictions.
-            run.meter.restart()
-            for transfer in run.transfers:
+        for wave in self._waves.values():  # The former rates would give wrong predictions.
+            wave.meter.restart()
+            for transfer in wave.transfers:
                 transfer.meter.restart()
 
     async def pace(self, size: int, *, unless: Callable[[], bool] = lambda: False) -> None:
@@ -189,11 +189,11 @@ class Transfers:
 
     def begin(self, kind: TransferKind, group_id: int, *, total_bytes: int = 0) -> Transfer:
         """Lists a transfer until its `end` is called."""
-        run = self._runs[kind]
-        if not run.transfers and _now() - run.ended_at > _GAP_S:
-            run = self._runs[kind] = _Run()
-        transfer = Transfer(self, run, kind, group_id, total_bytes)
-        run.transfers[transfer] = None
+        wave = self._waves[kind]
+        if not wave.transfers and _now() - wave.ended_at > _GAP_S:
+            wave = self._waves[kind] = _Wave()
+        transfer = Transfer(self, wave, kind, group_id, total_bytes)
+        wave.transfers[transfer] = None
         return transfer
 
     @contextlib.contextmanager
@@ -208,20 +208,20 @@ class Transfers:
             transfer.end()
 
     def running(self) -> list[Transfer]:
-        return [one for run in self._runs.values() for one in run.transfers if one.is_running]
+        return [one for wave in self._waves.values() for one in wave.transfers if one.is_running]
 
     def progress(self, kind: TransferKind) -> TransferProgress | None:
         """Returns the sum of the transfers of a kind, or None if there are none."""
-        run = self._runs[kind]
-        if not run.transfers:
+        wave = self._waves[kind]
+        if not wave.transfers:
             return None
-        left = sum(max(0, one.total_bytes - one.done_bytes) for one in run.transfers)
-        running = sum(one.is_running for one in run.transfers)
-        return run.meter.progress(
-            run.done_bytes,
-            run.done_bytes + left,
+        left = sum(max(0, one.total_bytes - one.done_bytes) for one in wave.transfers)
+        running = sum(one.is_running for one in wave.transfers)
+        return wave.meter.progress(
+            wave.done_bytes,
+            wave.done_bytes + left,
             running=running,
-            waiting=len(run.transfers) - running,
+            waiting=len(wave.transfers) - running,
         )
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from cluster import features
 from node.partition import commands as c
 from node.partition import transaction_steps
-from node.partition.append_runs import add_answer, runs_of
+from node.partition.append_parts import add_answer, parts_of
 from node.partition.cleanup.compacted import ABORTED_BYTES_MAX
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.partition import Partition
 from node.partition.queues.columns import entries_of
 from node.partition.queues.rows import histories_of
@@ -42,7 +42,7 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
     base_offset = machine.next_offset
     skipped = 0  # a bit for each record of the batch that gets no offset
     if append.dedup_ids:
-        reply, skipped = _assign_runs(machine, append)
+        reply, skipped = _assign_parts(machine, append)
     elif append.transaction is None:
         reply = _assign_offsets(machine, append)
     else:
@@ -162,7 +162,7 @@ def _assign_in_transaction(
     return reply
 
 
-def _assign_runs(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
+def _assign_parts(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
     """Stores the new records of an Append with `dedup_ids`. Returns the reply, and a bit for each
     record that was a duplicate or was refused."""
     ids = append.dedup_ids
@@ -183,18 +183,18 @@ def _assign_runs(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
         )
         machine.next_offset += len(ids)
         return c.Appended(base_offset, len(ids), now_ms), 0
-    runs: list[tuple[int, c.Appended | c.CommandRefused]] = []
-    for run in runs_of(append):
-        add_answer(runs, run.record_count, _assign_offsets(machine, run))
+    parts: list[tuple[int, c.Appended | c.CommandRefused]] = []
+    for part in parts_of(append):
+        add_answer(parts, part.record_count, _assign_offsets(machine, part))
     index = 0
     skipped = 0
-    for count, answer in runs:
+    for count, answer in parts:
         if isinstance(answer, c.CommandRefused) or answer.duplicate:
-            skipped |= run_bits(index, count)
+            skipped |= range_bits(index, count)
         index += count
     if skipped:
-        return c.AppendedInPart(runs), skipped
-    _, reply = runs[0]  # `add_answer` has merged all runs into one.
+        return c.AppendedInPart(parts), skipped
+    _, reply = parts[0]  # `add_answer` has merged all parts into one.
     return reply, 0
 
 

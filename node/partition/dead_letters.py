@@ -16,7 +16,7 @@ from typing import NamedTuple
 from cluster import features
 from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
 from node.partition.commands import CommandRefused, DeadLetterOrigin, Reason
-from node.partition.offset_bits import bytes_of, run_bits
+from node.partition.offset_bits import bytes_of, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.state import VERSION_BYTE, SegmentReader
 
@@ -77,7 +77,7 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         if ahead >= origin.bits.bit_length():  # The whole batch is at or below `last`.
             return origin.bits
         if ahead > 0:  # Only its first `ahead` numbers are.
-            return origin.bits & ((bits << ahead) | run_bits(0, ahead))
+            return origin.bits & ((bits << ahead) | range_bits(0, ahead))
         return origin.bits & (bits >> -ahead)
 
     def appended(self, origin: DeadLetterOrigin, count: int, log_time_ms: int) -> None:

@@ -15,7 +15,7 @@ from node.v1 import group_rows_pb2 as pb
 _HEAD = b"groups/head"
 _ROWS = b"groups/rows/"
 _BUCKETS = 256
-_ROWS_PER_RUN = 16  # A large group spans buckets, so that a checkpoint rewrites little of it.
+_CONSECUTIVE_ROWS = 16  # A large group spans buckets, so that a checkpoint rewrites little of it.
 
 _RowKey = tuple[str, int]  # a key and a row number
 
@@ -75,7 +75,7 @@ class GroupRowTable(BucketTable[_RowKey, bytes]):
         """Stores a row, or deletes it if the value is empty."""
         # The low bits of the hash have chosen the partition.
         first = zlib.crc32(key.encode()) >> 8
-        bucket = self._change((first + number // _ROWS_PER_RUN) % _BUCKETS)
+        bucket = self._change((first + number // _CONSECUTIVE_ROWS) % _BUCKETS)
         if value:
             bucket[key, number] = value
             self.groups.setdefault(key, {})[number] = value

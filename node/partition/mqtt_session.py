@@ -25,7 +25,7 @@ from math import inf
 
 from node.partition.accounts.account import Cause
 from node.partition.commands import CommandRefused, Noted, Reason, Stamp
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.registry import Queues
 from node.partition.queues.rows import among
@@ -96,8 +96,8 @@ class MqttSessionTable(SingleSegmentTable):
         is_own = state.subscription_id == queue.subscription_id and state.seeks == queue.seeks
         if not (is_own and state.held):
             return 0
-        runs = _runs([offset for offset in state.held if offset < end])
-        return sum(stop - first - queue.settled.count(first, stop) for first, stop in runs)
+        ranges = _ranges([offset for offset in state.held if offset < end])
+        return sum(stop - first - queue.settled.count(first, stop) for first, stop in ranges)
 
     def offline_ms_max(self, limit_ms: int) -> float:
         """Returns the expiry interval under a policy's limit, which is 0 if there is none."""
@@ -328,8 +328,8 @@ def _apply_offsets(
         _count_removed(queue, Cause.TTL, expired, wall_time_ms)
     if discarded:
         _count_removed(queue, Cause.REJECTION, discarded, wall_time_ms)
-    for first, end in _runs(sorted((*settled, *expired))):
-        queue.settled.add_run(first, end)
+    for first, end in _ranges(sorted((*settled, *expired))):
+        queue.settled.add_range(first, end)
 
     expired_unsent = sum(offset not in held for offset in expired)
     queue.count_delivered(len(taken) - expired_unsent)
@@ -341,8 +341,8 @@ def _apply_offsets(
 
 
 def _count_removed(queue: Queue, cause: Cause, offsets: Sequence[int], wall_time_ms: int) -> None:
-    for first, end in _runs(sorted(offsets)):
-        bits = queue.settled.unsettled(first, run_bits(0, end - first))
+    for first, end in _ranges(sorted(offsets)):
+        bits = queue.settled.unsettled(first, range_bits(0, end - first))
         queue.count_removed(cause, first, bits, wall_time_ms)
 
 
@@ -350,8 +350,8 @@ def _count_acknowledged(queue: Queue, offsets: Sequence[int]) -> None:
     """Counts acknowledgements. A record that was removed on its way to the client has not been
     lost, so its removal is taken out of the queue's account."""
     records = 0
-    for first, end in _runs(sorted(offsets)):
-        bits = run_bits(0, end - first)
+    for first, end in _ranges(sorted(offsets)):
+        bits = range_bits(0, end - first)
         unsettled = queue.settled.unsettled(first, bits)
         records += unsettled.bit_count()
         if unsettled != bits and queue.account is not None:
@@ -365,7 +365,7 @@ def _take_from_queue(queue: Queue, offsets: tuple[int, ...]) -> list[int]:
     taken: list[int] = []
     if queue.waiting and offsets and offsets[0] < queue.cursor:
         taken = _take_from_waiting_rows(queue, offsets)
-    for first, end in _runs(offsets):
+    for first, end in _ranges(offsets):
         while queue.cursor < first and queue.cursor in queue.cancelled:
             queue.advance(1)
         cursor = queue.cursor
@@ -393,8 +393,8 @@ def _take_from_waiting_rows(queue: Queue, offsets: tuple[int, ...]) -> list[int]
     return list(found)
 
 
-def _runs(offsets: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yields the first and the end offset of each run of the sorted offsets."""
+def _ranges(offsets: Iterable[int]) -> Iterator[tuple[int, int]]:
+    """Yields the first and the end offset of each range of the sorted offsets."""
     first = 0
     end = 0
     for offset in offsets:

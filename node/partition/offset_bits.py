@@ -18,11 +18,11 @@ BLOCK_OFFSETS = 4_096
 _FULL = (1 << BLOCK_OFFSETS) - 1
 _SEGMENT_BLOCKS = 16  # A checkpoint stores this many blocks in one segment.
 _DIGIT_ONE = ord("1")
-_SPARSE_MAX = 32  # below this many bits, visiting runs is faster than visiting all positions
+_SPARSE_MAX = 32  # below this many bits, visiting ranges is faster than visiting all positions
 _BLOCK_HEAD = struct.Struct("<BH")  # number within the segment, bytes that follow
 
 
-def run_bits(first: int, count: int) -> int:
+def range_bits(first: int, count: int) -> int:
     """Returns `count` consecutive bits from position `first` on."""
     return ((1 << count) - 1) << first
 
@@ -34,15 +34,15 @@ def bytes_of(bits: int) -> bytes:
 def bits_at(indexes: Sequence[int], count: int) -> int:
     """Returns the bits at distinct `indexes`, which are below `count`."""
     if len(indexes) == count:
-        return run_bits(0, count)
+        return range_bits(0, count)
     digits = bytearray(b"0" * count)  # Setting a bit of an integer would copy it each time.
     for index in indexes:
         digits[count - 1 - index] = _DIGIT_ONE
     return int(digits, 2)
 
 
-def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
-    """Yields the first and the last offset of each run of consecutive offsets, in order."""
+def inclusive_ranges(base: int, bits: int) -> Iterator[tuple[int, int]]:
+    """Yields the first and the last offset of each range of consecutive offsets, in order."""
     while bits:
         gap = (bits & -bits).bit_length() - 1  # `first_bit`, without the cost of a call
         bits >>= gap
@@ -53,8 +53,8 @@ def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def ranges_of(base: int, bits: int) -> Iterator[tuple[int, int]]:
-    """Yields the first and the end offset of each run."""
-    return ((first, last + 1) for first, last in runs(base, bits))
+    """Yields the first and the end offset of each range."""
+    return ((first, last + 1) for first, last in inclusive_ranges(base, bits))
 
 
 def first_bit(bits: int) -> int:
@@ -72,7 +72,7 @@ def offsets_of(base: int, bits: int) -> Sequence[int]:
     if count == len(span):
         return span
     if count < _SPARSE_MAX:
-        return [n for first, last in runs(base, bits) for n in range(first, last + 1)]
+        return [n for first, last in inclusive_ranges(base, bits) for n in range(first, last + 1)]
     # The binary digits, lowest first and with "0" as a zero byte, select offsets without a loop.
     selectors = f"{bits >> gap:b}"[::-1].replace("0", "\0").encode()
     return list(compress(span, selectors))
@@ -126,7 +126,7 @@ class SettledOffsets:
             number += 1
         self._raise_floor()
 
-    def add_run(self, first: int, end: int) -> None:
+    def add_range(self, first: int, end: int) -> None:
         """Settles first <= offset < end. The cost grows with blocks, not with offsets."""
         if first <= self.floor:
             self.raise_to(end)
@@ -141,17 +141,17 @@ class SettledOffsets:
         below = self.floor - number * BLOCK_OFFSETS
         if below >= BLOCK_OFFSETS:
             return _FULL
-        return self._blocks.get(number, 0) | run_bits(0, max(0, below))
+        return self._blocks.get(number, 0) | range_bits(0, max(0, below))
 
-    def holds_run(self, first: int, end: int) -> bool:
+    def holds_range(self, first: int, end: int) -> bool:
         """Returns whether all of first <= offset < end are settled."""
-        runs = by_block(max(first, self.floor), end)
-        return not any(bits & ~self._blocks.get(number, 0) for number, bits in runs)
+        blocks = by_block(max(first, self.floor), end)
+        return not any(bits & ~self._blocks.get(number, 0) for number, bits in blocks)
 
     def count(self, first: int, end: int) -> int:
         """Returns how many of first <= offset < end are settled."""
-        runs = by_block(max(first, self.floor), end)
-        above = sum((bits & self._blocks.get(number, 0)).bit_count() for number, bits in runs)
+        blocks = by_block(max(first, self.floor), end)
+        above = sum((bits & self._blocks.get(number, 0)).bit_count() for number, bits in blocks)
         return max(0, min(end, self.floor) - first) + above
 
     def holds_all(self, base: int, bits: int) -> bool:
@@ -254,7 +254,7 @@ def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:
     while first < end:
         number, shift = divmod(first, BLOCK_OFFSETS)
         count = min(end - first, BLOCK_OFFSETS - shift)
-        yield number, run_bits(shift, count)
+        yield number, range_bits(shift, count)
         first += count
 
 

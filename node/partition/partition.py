@@ -33,7 +33,7 @@ from node.partition.group_rows import GroupRowTable
 from node.partition.imports import StateImport
 from node.partition.mirrors.table import MirrorTable
 from node.partition.mqtt_session import MqttSessionTable
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.positions import Positions
 from node.partition.producers import Producers
 from node.partition.queues.idle_marks import IdleMarks
@@ -196,7 +196,7 @@ class Partition:
         return max(0, end - first - gone)
 
     def live_ranges(self) -> list[tuple[int, int]]:
-        """Returns the first and the end offset of each run between holes."""
+        """Returns the first and the end offset of each range between holes."""
         firsts = [self.first_offset, *(hole.next_offset for hole in self.holes)]
         ends = [*(hole.first_offset for hole in self.holes), self.visible_end]
         return [(first, end) for first, end in zip(firsts, ends, strict=True) if first < end]
@@ -211,17 +211,17 @@ class Partition:
         end = min(base + count, self.next_offset)
         if first >= end:
             return 0
-        bits = run_bits(first - base, end - first) & ~self.compacted.bits(base, count)
+        bits = range_bits(first - base, end - first) & ~self.compacted.bits(base, count)
         for hole in self.holes.within(first, end) if self.holes else ():
             begin = max(first, hole.first_offset)
-            bits &= ~run_bits(begin - base, min(end, hole.next_offset) - begin)
+            bits &= ~range_bits(begin - base, min(end, hole.next_offset) - begin)
         return bits
 
     def removable(self, base: int, bits: int) -> int:
         """Returns those of the records that compaction may remove. The last record stays, so that
         the end of the partition can be read, and so does all that a queue or a redrive needs."""
         end = min(self.stable_offset, self.compacted.skip_back(self.next_offset - 1))
-        bits &= run_bits(0, max(0, min(bits.bit_length(), end - base)))
+        bits &= range_bits(0, max(0, min(bits.bit_length(), end - base)))
         for queue in self.queues:
             bits ^= queue.needed(base, bits)
         letters = self.redrives.departing

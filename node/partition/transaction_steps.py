@@ -86,7 +86,7 @@ def abort_transactions(machine: Partition) -> None:
 def remove_records(machine: Partition, ranges: Iterable[tuple[int, int, int]]) -> None:
     """Turns unstable records into gaps, which readers and queues treat like compacted ones."""
     for first, end, stored_bytes in ranges:
-        machine.compacted.add_run(first, end, stored_bytes)
+        machine.compacted.add_range(first, end, stored_bytes)
         machine.count_unused(end - first)
         machine.transactions.removals += 1
     for queue in machine.queues:

@@ -6,7 +6,7 @@ refused. The partition remembers a bounded number of producers. It also refuses 
 transaction that started no later than one it has forgotten, since that may be the forgotten one.
 
 The *stable offset* is that of the first record of any open transaction, or else the partition's
-end. A *run* is a range of consecutive offsets that one transaction has written.
+end.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ ENDED_MEMORY_MS = 2 * 3_600_000
 
 _OPEN_SEGMENT = b"transactions/open"
 _ENDED_SEGMENT = b"transactions/ended"
-# Producer id, number, start; index; log and wall time; records; lengths of name, runs and batches.
+# Producer id, number, start; index; log and wall time; records; lengths of name, ranges and
+# batches.
 _OPEN = struct.Struct("<QQQQQQQHII")
-_RUN = struct.Struct("<QQQ")  # first offset, next offset, stored bytes
+_RANGE = struct.Struct("<QQQ")  # first offset, next offset, stored bytes
 _BATCH = struct.Struct("<QQIQ")  # number, base offset, record count, append time
 _ENDED_HEAD = struct.Struct("<QQ")  # the latest forgotten start + 1, and `removals`
 _ENDED = struct.Struct("<QQQQ?QIQ")  # the producer id, and the fields of _Ended
@@ -48,8 +49,9 @@ Key = tuple[int, int]  # a producer id and a transaction number
 class OpenTransaction:
     """Describes a transaction that the entry at `index` opened here, at wall time `opened_ms`.
 
-    `runs` has a _RUN struct for each run, in ascending order. `batches` maps the number of a batch
-    to its base offset, record count and append time, with which a repeat is answered.
+    `packed_ranges` has a _RANGE struct for each range of its offsets, in ascending order. `batches`
+    maps the number of a batch to its base offset, record count and append time, with which a repeat
+    is answered.
     """
 
     ref: TransactionRef
@@ -57,22 +59,22 @@ class OpenTransaction:
     opened_log_ms: int
     opened_ms: int
     records: int = 0
-    runs: bytearray = field(default_factory=bytearray)
+    packed_ranges: bytearray = field(default_factory=bytearray)
     batches: dict[int, tuple[int, int, int]] = field(default_factory=dict)
 
     @property
     def first_offset(self) -> int | None:
         """The offset of its first record, or None if it has none here."""
-        return int(_RUN.unpack_from(self.runs)[0]) if self.runs else None
+        return int(_RANGE.unpack_from(self.packed_ranges)[0]) if self.packed_ranges else None
 
     @property
     def row_count(self) -> int:
-        """The runs and numbered batches that it keeps, which count towards OPEN_BATCHES_MAX."""
-        return len(self.runs) // _RUN.size + len(self.batches)
+        """The ranges and numbered batches that it keeps, which count towards OPEN_BATCHES_MAX."""
+        return len(self.packed_ranges) // _RANGE.size + len(self.batches)
 
     def ranges(self) -> Iterator[tuple[int, int, int]]:
-        """Yields the first offset, the next offset and the stored bytes of each run."""
-        return _RUN.iter_unpack(bytes(self.runs))
+        """Yields the first offset, the next offset and the stored bytes of each range."""
+        return _RANGE.iter_unpack(bytes(self.packed_ranges))
 
     def holds(self, offset: int) -> bool:
         return any(first <= offset < end for first, end, _ in self.ranges())
@@ -116,7 +118,7 @@ class Transactions:
     def stable_offset(self, next_offset: int) -> int:
         """Returns the first offset of the oldest open transaction, or else `next_offset`."""
         for oldest in self.writing.values():
-            return int(_RUN.unpack_from(oldest.runs)[0])
+            return int(_RANGE.unpack_from(oldest.packed_ranges)[0])
         return next_offset
 
     def get(self, ref: TransactionRef) -> OpenTransaction | None:
@@ -195,16 +197,18 @@ class Transactions:
         self._open_rows -= transaction.row_count
         first = reply.base_offset
         end = reply.base_offset + reply.record_count
-        runs = transaction.runs
-        if not runs:
+        packed_ranges = transaction.packed_ranges
+        if not packed_ranges:
             self.writing[transaction.ref.producer_id, transaction.ref.number] = transaction
         else:
-            last_first, last_end, last_bytes = _RUN.unpack_from(runs, len(runs) - _RUN.size)
-            if last_end == first:  # The batch extends the last run.
+            last_first, last_end, last_bytes = _RANGE.unpack_from(
+                packed_ranges, len(packed_ranges) - _RANGE.size
+            )
+            if last_end == first:  # The batch extends the last range.
                 first = last_first
                 stored_bytes += last_bytes
-                del runs[-_RUN.size :]
-        runs += _RUN.pack(first, end, stored_bytes)
+                del packed_ranges[-_RANGE.size :]
+        packed_ranges += _RANGE.pack(first, end, stored_bytes)
         if number is not None:
             transaction.batches[number] = (
                 reply.base_offset,
@@ -279,7 +283,7 @@ class Transactions:
         frozen: list[FrozenSegment] = []
         if self._is_open_changed:
             copies = [
-                replace(one, runs=one.runs.copy(), batches=one.batches.copy())
+                replace(one, packed_ranges=one.packed_ranges.copy(), batches=one.batches.copy())
                 for one in self.open.values()
             ]
             frozen.append((_OPEN_SEGMENT, partial(_encode_open, copies) if copies else None))
@@ -298,7 +302,7 @@ class Transactions:
             self._ended = OrderedDict((row[0], _Ended(*row[1:])) for row in reader.rest(_ENDED))
         elif name == _OPEN_SEGMENT:
             self.open = {(one.ref.producer_id, one.ref.number): one for one in _decode_open(reader)}
-            writing = (item for item in self.open.items() if item[1].runs)
+            writing = (item for item in self.open.items() if item[1].packed_ranges)
             self.writing = dict(sorted(writing, key=lambda item: item[1].first_offset or 0))
             self._open_rows = sum(one.row_count for one in self.open.values())
         else:
@@ -311,7 +315,7 @@ def _encode_open(transactions: list[OpenTransaction]) -> bytes:
         ref = transaction.ref
         name = transaction.ref.name.encode()
         numbers = ref.producer_id, ref.number, ref.started_ms, transaction.index
-        lengths = len(name), len(transaction.runs), len(transaction.batches)
+        lengths = len(name), len(transaction.packed_ranges), len(transaction.batches)
         parts.append(
             _OPEN.pack(
                 *numbers,
@@ -321,17 +325,17 @@ def _encode_open(transactions: list[OpenTransaction]) -> bytes:
                 *lengths,
             )
         )
-        parts += (name, bytes(transaction.runs))
+        parts += (name, bytes(transaction.packed_ranges))
         parts += [_BATCH.pack(number, *reply) for number, reply in transaction.batches.items()]
     return b"".join(parts)
 
 
 def _decode_open(reader: SegmentReader) -> Iterator[OpenTransaction]:
     for head in reader.rows(_OPEN):
-        producer_id, number, started_ms, *fields, name_bytes, run_bytes, batch_count = head
+        producer_id, number, started_ms, *fields, name_bytes, range_bytes, batch_count = head
         ref = TransactionRef(producer_id, number, started_ms, reader.text(name_bytes))
         transaction = OpenTransaction(ref, *fields)
-        transaction.runs += reader.take(run_bytes)
+        transaction.packed_ranges += reader.take(range_bytes)
         rows = _BATCH.iter_unpack(reader.take(batch_count * _BATCH.size))
         transaction.batches = {row[0]: row[1:] for row in rows}
         yield transaction

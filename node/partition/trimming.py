@@ -1,6 +1,6 @@
 """Applies the commands that remove records from the disks: trims, compaction and offloads.
 
-A trim removes a prefix of the partition, and *holes*: runs of batches between records that stay.
+A trim removes a prefix of the partition, and *holes*: ranges of batches between records that stay.
 Compaction removes single records. An offload leaves records only in the object store. Each function
 returns the command's reply, and the effects that the store must carry out.
 """
@@ -86,7 +86,7 @@ def _cause_of(machine: Partition, command: c.Trim) -> Cause:
     departed = machine.redrives.departed
     ranges = [(machine.first_offset, command.first_offset)]
     ranges += [(hole.first_offset, hole.next_offset) for hole in command.holes]
-    if not all(departed.holds_run(first, end) for first, end in ranges):
+    if not all(departed.holds_range(first, end) for first, end in ranges):
         return Cause.RETENTION
     # These dead letters were redriven or purged earlier.
     _, last_end = ranges[-1]

@@ -174,7 +174,7 @@ def test_history_may_have_holes_and_the_tail_may_not(backend: Backend) -> None:
     compact(backend, log, 290)
     batch = backend.engine.new_batch()
     full = log.log_bytes
-    log.delete_runs(batch, [(5, 250, full // 2), (252, 252, 10)])
+    log.delete_ranges(batch, [(5, 250, full // 2), (252, 252, 10)])
     backend.engine.write(batch)
     assert log.log_bytes == full - full // 2 - 10
     for each in (log, opened(backend)):
@@ -183,7 +183,7 @@ def test_history_may_have_holes_and_the_tail_may_not(backend: Backend) -> None:
     assert opened(backend).log_bytes == pytest.approx(log.log_bytes, rel=0.05)
     batch = backend.engine.new_batch()
     with pytest.raises(AssertionError):
-        log.delete_runs(batch, [(285, 291, 1)])
+        log.delete_ranges(batch, [(285, 291, 1)])
 
 
 @pytest.mark.longer
@@ -196,7 +196,7 @@ def test_a_long_hole_takes_off_all_that_it_held(backend: Backend) -> None:
     compact(backend, log, count - 1)
     full, size = log.log_bytes, sum(entry.size + 40 for entry in commands(101, count - 100))
     batch = backend.engine.new_batch()
-    log.delete_runs(batch, [(101, count - 100, size)])
+    log.delete_ranges(batch, [(101, count - 100, size)])
     backend.engine.write(batch)
     assert log.log_bytes == pytest.approx(full * 200 / count, rel=0.1)
     assert log.deleted_bytes == full - log.log_bytes

@@ -109,7 +109,7 @@ class LogAgainstModel(RuleBasedStateMachine):
     def delete_entries(self, data: st.DataObject) -> None:
         last = data.draw(st.integers(1, self.model.first - 1))
         first = data.draw(st.integers(1, last))
-        self.log.delete_runs(self.batch, [(first, last, 20 * (last - first + 1))])
+        self.log.delete_ranges(self.batch, [(first, last, 20 * (last - first + 1))])
         for index in range(first, last + 1):
             self.model.entries.pop(index, None)
 

@@ -23,7 +23,7 @@ from node.base.records.ingest import (
     parse,
 )
 from node.base.work.steps import completed
-from node.partition.append_runs import dedup_ranges
+from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Append, Reason
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire

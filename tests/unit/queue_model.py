@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from node.partition.cleanup.holes import Hole, Holes
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DroppedRecords, History
 from node.partition.queues.update import (
@@ -387,7 +387,7 @@ def seen(queue: Queue, record_count: int, holes: Holes) -> list[ModelRecord]:
     records: dict[int, ModelRecord] = {}
 
     def put(base_offset: int, bits: int, record: ModelRecord, numbers: int | None = None) -> None:
-        for first, last in runs(base_offset, bits):
+        for first, last in inclusive_ranges(base_offset, bits):
             for n in range(first, last + 1):
                 assert n not in records, f"{n} is in two rows"
                 records[n] = record

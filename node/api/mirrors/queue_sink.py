@@ -178,18 +178,18 @@ class QueueSink:
     async def _append(
         self, queue: Queue, records: Sequence[Record], histories: Sequence[SourceHistory]
     ) -> int:
-        """Stores the first run of dead letters or of other records, and returns its length."""
+        """Stores the first group of dead letters or of other records, and returns its length."""
         catalog = self._run.context.catalog
         topic = catalog.topic_by_id(queue.topic_id)
         if topic is None or catalog.counters.machine_version < features.DRAINED_HISTORY:
             await self._publish(queue, records)
         elif histories[0].dead_letter_source:
-            records = records[: _run_length(histories)]
+            records = records[: _group_length(histories)]
             self._has_letters = True
             for record, history in zip(records, histories, strict=False):
                 await self._leader.store_letter(topic, record, history.dead_letter_source)
         else:
-            records = records[: _run_length(histories)]
+            records = records[: _group_length(histories)]
             response = await self._publish(queue, records)
             await self._remember(topic, records, histories, response)
         if self._backlog_bytes is not None:
@@ -286,7 +286,7 @@ class QueueSink:
         return backlog
 
 
-def _run_length(histories: Sequence[SourceHistory]) -> int:
+def _group_length(histories: Sequence[SourceHistory]) -> int:
     """Returns how many messages at the start are all dead letters, or all not."""
-    _, first_run = next(groupby(histories, lambda one: bool(one.dead_letter_source)))
-    return len(list(first_run))
+    _, first_group = next(groupby(histories, lambda one: bool(one.dead_letter_source)))
+    return len(list(first_group))

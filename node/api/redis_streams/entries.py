@@ -79,7 +79,7 @@ class EntryWriter:
     """Adds entries to one stream for one caller, without admitting each of them anew.
 
     It becomes invalid when credentials are due for review, or when the catalog changes. Changes of
-    other shared topics do not count. A *run* is a series of plain XADDs that is queued as a whole.
+    other shared topics do not count. A batch of plain XADDs is queued as a whole.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class EntryWriter:
         self.topic = topic
         self.group_id = group_id
         self.limits = settings_of(topic).limits
-        self.takes_runs = not self.limits.requires_keys
+        self.takes_batches = not self.limits.requires_keys
         self._service = service
         self._catalog = admission.catalog
         self._quotas = admission.quotas
@@ -124,14 +124,16 @@ class EntryWriter:
                 return None
         return self.queue(entry, report)
 
-    def offer_run(self, records: Sequence[bytes], report: Reporter[T]) -> asyncio.Future[T] | None:
+    def offer_batch(
+        self, records: Sequence[bytes], report: Reporter[T]
+    ) -> asyncio.Future[T] | None:
         """Queues entries with automatic ids and no trim. If it returns None, they have to be
-        offered singly, and `takes_runs` advises against preparing further runs in vain."""
+        offered singly, and `takes_batches` advises against preparing further batches in vain."""
         size = sum(map(len, records))
         if not self._accepts(size) or (
             self._context.authorizer is not None and any(map(may_name_reply, records))
         ):
-            self.takes_runs = False
+            self.takes_batches = False
             return None
         self.count(len(records), size)
         return self._service.add_plain(self.group_id, self.topic.name, self.limits, records, report)

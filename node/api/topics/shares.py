@@ -21,7 +21,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.delivery.kafka_groups.configs import GroupSettings, group_settings
 from node.delivery.queue.session.fetcher import FetchLimits, FetchSource, Leased, QueueFetcher
-from node.delivery.queue.session.held_runs import Disposal, OffsetSettlement
+from node.delivery.queue.session.held_ranges import Disposal, OffsetSettlement
 from node.delivery.service import ConsumeService
 from node.log.redis_streams.renaming import renaming_of
 from node.store.metadata.objects.group_records import stored_group

@@ -9,7 +9,7 @@ from node.base.work.steps import STEP_US, Steps
 
 PATTERN_BYTES_MAX = 1_024
 # As in Redis, a class that is not closed extends to the end of the pattern.
-# A token is a run of stars, a class, an escaped byte or a plain byte.
+# A token is a sequence of stars, a class, an escaped byte or a plain byte.
 _TOKEN = re.compile(
     rb"\*+|\[(?P<negation>\^?)(?P<members>(?:\\.|[^\]]-.|[^\]])*+)\]?|\\.|.", re.DOTALL
 )

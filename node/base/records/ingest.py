@@ -8,7 +8,7 @@ one field of each record in Python 158 ns.
 
 The *envelope* is all of a batch but its records. Here, `text` is an encoded record list, its
 *merged* view has each field of all records in one list, and its *opaque* view has the bytes of each
-record. A large batch is checked in *runs* of records, between which the caller may pause.
+record. A large batch is checked in chunks of records, between which the caller may pause.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ import zstandard
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from node.base.records.chunks import QUICK_BYTES, Chunk, chunks_of, envelope_and_records
 from node.base.records.groups import GROUP_HEADER_BYTES, GROUPED, JMS_PROTOCOL
-from node.base.records.runs import QUICK_BYTES, Run, envelope_and_records, runs_of
 from node.base.records.wire_fields import split_field
 from node.base.work.steps import Steps, completed
 from node.partition import commands as c
@@ -271,10 +271,10 @@ def ingest_steps(
         if text is None:
             _, text = yield from _walking(envelope_and_records(memoryview(batch)))
         parts = []
-        for run in (yield from _counted_runs(text, count)):
-            parts.append(partial(parse, wire.OpaqueRecordList, run.text))
-            records = parse(wire.MergedRecordList, run.text)
-            yield from check.add(run.text, records, parts[-1], run.record_count)
+        for chunk in (yield from _counted_chunks(text, count)):
+            parts.append(partial(parse, wire.OpaqueRecordList, chunk.text))
+            records = parse(wire.MergedRecordList, chunk.text)
+            yield from check.add(chunk.text, records, parts[-1], chunk.record_count)
         yield 0
     if append.features & SCHEDULED:
         append.columns = yield from _columns(parts, count)
@@ -295,12 +295,12 @@ def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
     if merged.HasField("compressed"):
         text = yield from _decompressed(merged, bytes_max)
     headers = 0
-    for run in () if text is None else (yield from _counted_runs(text, merged.record_count)):
-        content = parse(wire.MergedRecordList, run.text).records
-        _refuse_repeated(content, run.record_count)
+    for chunk in () if text is None else (yield from _counted_chunks(text, merged.record_count)):
+        content = parse(wire.MergedRecordList, chunk.text).records
+        _refuse_repeated(content, chunk.record_count)
         headers += len(content.headers)
         _check_header_count(headers)
-        yield _step_us(run.text)
+        yield _step_us(chunk.text)
 
 
 def _opened(
@@ -324,10 +324,10 @@ def _decompressed(merged: wire.MergedRecordBatch, bytes_max: int) -> Steps[bytes
     return text
 
 
-def _counted_runs(text: bytes | memoryview, record_count: int) -> Steps[list[Run]]:
-    runs = yield from _walking(runs_of(memoryview(text)))
-    _check_count(record_count, sum(run.record_count for run in runs))
-    return runs
+def _counted_chunks(text: bytes | memoryview, record_count: int) -> Steps[list[Chunk]]:
+    chunks = yield from _walking(chunks_of(memoryview(text)))
+    _check_count(record_count, sum(chunk.record_count for chunk in chunks))
+    return chunks
 
 
 def _walking(steps: Steps[T]) -> Steps[T]:
@@ -357,7 +357,8 @@ def _step_us(text: bytes | memoryview) -> int:
 
 @dataclass(slots=True)
 class _RecordCheck:
-    """Checks the records of a batch run by run, and notes their features and times in `append`."""
+    """Checks the records of a batch chunk by chunk, and notes their features and times in
+    `append`."""
 
     append: c.Append
     limits: BatchLimits

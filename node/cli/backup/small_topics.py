@@ -210,10 +210,10 @@ class SmallTopics:
         async def copy(item: tuple[_Group, array[int]]) -> None:
             group, numbers = item
             group.uncopied = _numbers()
-            for run in _runs(numbers):
-                while run:
-                    copied_count = await self._copy_some(group, run)
-                    del run[:copied_count]
+            for chunk in _chunks(numbers):
+                while chunk:
+                    copied_count = await self._copy_some(group, chunk)
+                    del chunk[:copied_count]
 
         if count := sum(len(numbers) for _, numbers in wanted):
             self._progress.begin(stage, count)
@@ -244,19 +244,20 @@ class SmallTopics:
             yield from group.latest_copies(skipped=self._listed.union(listed))
 
 
-def _runs(numbers: Iterable[int]) -> Iterator[list[int]]:
-    """Divides topic numbers into runs, each of which is meant to become one file.
+def _chunks(numbers: Iterable[int]) -> Iterator[list[int]]:
+    """Divides topic numbers into chunks, each of which is meant to become one file.
 
-    As in content-defined chunking, a number's hash decides whether it ends a run. A new or deleted
-    topic therefore changes only one run, and the next backup reuses the files of the others.
+    As in content-defined chunking, a number's hash decides whether it ends a chunk. A new or
+    deleted topic therefore changes only one chunk, and the next backup reuses the files of the
+    others.
     """
-    run: list[int] = []
+    chunk: list[int] = []
     for number in numbers:
-        run.append(number)
+        chunk.append(number)
         digest = hashlib.sha256(number.to_bytes(8)).digest()
         is_boundary = int.from_bytes(digest[:4]) % PACK_TOPICS == 0
-        if is_boundary or len(run) == _PACK_TOPICS_MAX:
-            yield run
-            run = []
-    if run:
-        yield run
+        if is_boundary or len(chunk) == _PACK_TOPICS_MAX:
+            yield chunk
+            chunk = []
+    if chunk:
+        yield chunk

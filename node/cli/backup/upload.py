@@ -269,7 +269,7 @@ def _translate(instance: pb.BackupInstance, translation: Translation) -> None:
 
 
 def pages(rows: Sequence[Row], count_max: int = _PAGE_ROWS) -> Iterator[list[Row]]:
-    """Yields runs of at most `count_max` rows and _REQUEST_BYTES, or of one larger row."""
+    """Yields lists of at most `count_max` rows and _REQUEST_BYTES, or of one larger row."""
     rest = list(rows)
     while count := batch_length((row.ByteSize() for row in rest), count_max, _REQUEST_BYTES):
         yield rest[:count]

@@ -42,7 +42,7 @@ from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit,
 from node.delivery.kafka_groups.configs import group_settings
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
-from node.partition.offset_bits import first_bit, run_bits
+from node.partition.offset_bits import first_bit, range_bits
 from node.partition.queues.rows import DeadLetters
 from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
 from node.store.metadata.copies import is_inert
@@ -284,7 +284,7 @@ class _QueueMover:
     def _skip(self, letter_index: int, blocked: int) -> None:
         """Passes the `blocked` letters from this index on, up to the first one that may move."""
         count = first_bit(~(blocked | self._transit.gone) >> letter_index)
-        skipped = blocked & run_bits(letter_index, count)
+        skipped = blocked & range_bits(letter_index, count)
         is_unroutable = skipped & self._transit.unroutable
         obstacle = self._transit.no_route if is_unroutable else None
         self._advance(Outcome(waiting=skipped, obstacle=obstacle))
@@ -302,7 +302,7 @@ class _QueueMover:
         self._advance(outcome)
         if ended := outcome.kept | outcome.dropped:
             await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
-        passed = run_bits(begin - oldest, self._pass.next_number - begin)
+        passed = range_bits(begin - oldest, self._pass.next_number - begin)
         self._transit.gone |= passed & ~outcome.waiting
 
     def _advance(self, outcome: Outcome) -> None:
@@ -323,7 +323,7 @@ class _QueueMover:
         )
         count = min(end, numbers.stop) - numbers.start
         self._node.counters.plain_dead_letters += min(count, self._letters.records)
-        return Outcome(dropped=run_bits(numbers.start - self._transit.first_number, count))
+        return Outcome(dropped=range_bits(numbers.start - self._transit.first_number, count))
 
     async def _send(
         self, source: Topic, batch: list[GivenUp], target: LetterRoute | str
@@ -360,7 +360,7 @@ class _QueueMover:
         stored_below = (await node.store.store(partition, origin, batch_of(records))).next_number
         count = min(stored_below - origin.number, len(records))
         node.counters.plain_dead_letters += count
-        return Outcome(kept=run_bits(0, count))
+        return Outcome(kept=range_bits(0, count))
 
     def _check_group_configs(self, source: Topic, queue: str, target: Topic) -> bool:
         """Returns whether a share group wants its letters without their records. Raises

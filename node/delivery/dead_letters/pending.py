@@ -10,7 +10,7 @@ from __future__ import annotations
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bits_at, run_bits
+from node.partition.offset_bits import bits_at, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import within
 from node.store.metadata.catalog import TopicCatalog
@@ -65,7 +65,7 @@ class PendingLetters:
         machine = self._machine
         present = machine.stored_bits(first, count) & machine.redrives.present(first, count)
         before_queues = min(count, max(0, self._first_offset - first))
-        unsettled = run_bits(0, before_queues)
+        unsettled = range_bits(0, before_queues)
         for queue in self._queues:
             unsettled |= _unsettled(queue, first, count)
         return present & unsettled
@@ -148,7 +148,7 @@ def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
 def _unsettled(queue: Queue, first: int, count: int) -> int:
     """Returns the bits of the unsettled records, without those that the queue has cancelled or
     is itself passing on as dead letters."""
-    bits = queue.settled.unsettled(first, run_bits(0, count))
+    bits = queue.settled.unsettled(first, range_bits(0, count))
     if bits and queue.cancelled:
         bits &= ~_cancelled(queue, first, count)
     if not bits:

@@ -119,7 +119,7 @@ class PartitionHoldings:
         request = self.in_flight = own.SettleRequest()
         entries = [self.unsent.popleft() for _ in range(records)]
         for (lease_id, action), offsets in _by_lease(entries).items():
-            for first, last in _runs(offsets):
+            for first, last in _ranges(offsets):
                 count = last - first + 1
                 if action is Disposition.ACKNOWLEDGE:
                     request.settled.extend((lease_id, first, count))
@@ -146,7 +146,7 @@ class PartitionHoldings:
         fields = _ACTIONS[disposition]
         for (lease_id, _), offsets in _by_lease(entries).items():
             added = request.settlements.add(partition=self.partition, lease_id=lease_id, **fields)
-            for first, last in _runs(offsets):
+            for first, last in _ranges(offsets):
                 added.ranges.add(first=first, last=last)
 
     def confirm(self, *, is_lost: bool = False) -> None:
@@ -172,8 +172,8 @@ def _by_lease(entries: Iterable[UnsentSettlement]) -> dict[tuple[int, Action], l
     return by_lease
 
 
-def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
-    """Sorts distinct offsets, and yields the first and last of each consecutive run."""
+def _ranges(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    """Sorts distinct offsets, and yields the first and last of each consecutive range."""
     offsets.sort()
     first = last = offsets[0]
     has_gaps = offsets[-1] - first >= len(offsets)

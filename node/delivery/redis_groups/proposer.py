@@ -34,14 +34,14 @@ from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 # These limit the stream entries of one command. New entries cost less, because they are delivered
-# in runs of consecutive ids.
+# in ranges of consecutive ids.
 READ_ENTRIES_MAX = 10_000
 STEP_ENTRIES_MAX = 1_000
 
 _Step = pb.GroupStep
 _Queued = tuple[LocalReplica, pb.GroupStep, asyncio.Future[pb.StepResult]]
 _COMMAND_STEPS_MAX = 500
-_FEW_RUNS = 16  # An XACK with fewer runs of ids is as cheap as a read of new entries.
+_FEW_RANGES = 16  # An XACK with fewer ranges of ids is as cheap as a read of new entries.
 # A scan visits each chunk of the pending list. Replacing a consumer visits all others.
 _SCANNED_ENTRIES_MAX = 4_000_000
 _REPLACED_CONSUMERS_MAX = 5
@@ -155,9 +155,9 @@ def _work_fraction(local: LocalReplica, leader: QueueLeader, step: pb.GroupStep)
     group = leader.queue.group
     entries = step.entries
     count = step.count + len(entries.ms)  # `ms` has the first half of each id that the step names.
-    if step.kind == _Step.KIND_ACK and count > _FEW_RUNS and group is not None:
-        runs = islice(group.pending.runs(entries.ms, entries.seq), _FEW_RUNS)
-        if len(list(runs)) < _FEW_RUNS:  # Each run is removed as one slice.
+    if step.kind == _Step.KIND_ACK and count > _FEW_RANGES and group is not None:
+        ranges = islice(group.pending.ranges(entries.ms, entries.seq), _FEW_RANGES)
+        if len(list(ranges)) < _FEW_RANGES:  # Each range is removed as one slice.
             return count / READ_ENTRIES_MAX
     work = count / entries_max(step, len(local.store.machine.queues))
     if group is not None and step.kind != _Step.KIND_ACK:

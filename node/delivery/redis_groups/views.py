@@ -79,17 +79,17 @@ def leases(queue: Queue, partition: int, session_id: str, after: int) -> Iterato
 
 
 def _lease_info(group: StreamGroup, partition: int, entries: list[Pending]) -> pb.LeaseInfo:
-    def run_key(numbered: tuple[int, Pending]) -> tuple[int, int]:
+    def range_key(numbered: tuple[int, Pending]) -> tuple[int, int]:
         """The key is equal for consecutive offsets with the same number of deliveries."""
         position, entry = numbered
         return entry.offset - position, entry.deliveries
 
     holder = holder_of(group, entries[0].consumer)
     info = pb.LeaseInfo(partition=partition, lease_id=lease_id_of(entries[0]), session_id=holder)
-    for _, numbered in groupby(enumerate(entries), run_key):
-        run = [entry for _, entry in numbered]
-        count = history_of(run[0]).delivery_count
-        info.ranges.add(first=run[0].offset, last=run[-1].offset, delivery_count=count)
+    for _, numbered in groupby(enumerate(entries), range_key):
+        adjacent = [entry for _, entry in numbered]
+        count = history_of(adjacent[0]).delivery_count
+        info.ranges.add(first=adjacent[0].offset, last=adjacent[-1].offset, delivery_count=count)
     return info
 
 

@@ -25,7 +25,7 @@ from node.base.work.runners import WorkPace
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.redis_groups import views as redis_views
 from node.log.redis_streams.index import shown_id
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
 from node.store.replica.fetching import Fetcher
@@ -152,7 +152,7 @@ def _unsettled_records(
         offset: (0, _NEVER_LEASED, "") for offset in ahead if offset not in queue.cancelled
     }
     for _, row_id, row, holder in rows:
-        for first, last in runs(row.base_offset, within(row, begin, end - begin)):
+        for first, last in inclusive_ranges(row.base_offset, within(row, begin, end - begin)):
             unsettled.update(dict.fromkeys(range(first, last + 1), (row_id, row, holder)))
     return unsettled
 

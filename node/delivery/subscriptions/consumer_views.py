@@ -21,7 +21,7 @@ from node.delivery.queue.session.pull import sessions_of
 from node.delivery.redis_groups import views as redis_views
 from node.delivery.redis_groups.service import Group, RedisGroupService
 from node.delivery.stream.owners import PartitionOwners
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from node.partition.queues.update import SettlementOutcome
 from node.partition.redis_groups.consumers import Consumer
@@ -209,7 +209,7 @@ def _leases(
                     delivery_count=lease.history.delivery_count,
                     failed_attempts=lease.history.failed_attempts,
                 )
-                for first, last in runs(lease.base_offset, lease.bits)
+                for first, last in inclusive_ranges(lease.base_offset, lease.bits)
             ],
             remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
         )

@@ -50,7 +50,7 @@ class CaptureReader:
 
     @property
     def ranges(self) -> list[tuple[int, int]]:
-        """The first offset and the end of each run of captured records."""
+        """The first offset and the end of each range of captured records."""
         return list(zip(self.summary.ranges[::2], self.summary.ranges[1::2], strict=True))
 
     async def state(self) -> bytes:

@@ -168,5 +168,5 @@ async def _boundary_here(local: LocalReplica, request: own.BoundaryRequest) -> o
     boundary = min(request.boundary_offset, machine.redrives.shared_end(machine.next_offset))
     position = machine.live_offset(machine.done_below(request.subscription_id))
     # A stream never receives redriven dead letters, and so cannot commit them.
-    is_reached = position >= boundary or machine.redrives.departed.holds_run(position, boundary)
+    is_reached = position >= boundary or machine.redrives.departed.holds_range(position, boundary)
     return own.BoundaryResponse(is_reached=is_reached)

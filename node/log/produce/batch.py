@@ -19,7 +19,7 @@ from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
 from node.partition import commands
-from node.partition.append_runs import dedup_ranges
+from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.metadata.topics.model import Topic

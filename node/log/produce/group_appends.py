@@ -287,8 +287,8 @@ class GroupAppender:
         counters.produce_seconds.observe(asyncio.get_running_loop().time() - begun_at)
         for copy, reply in zip(copies, replies, strict=True):
             records = copy.append.record_count
-            runs = reply.runs if isinstance(reply, AppendedInPart) else [(records, reply)]
-            for count, answer in runs:
+            parts = reply.parts if isinstance(reply, AppendedInPart) else [(records, reply)]
+            for count, answer in parts:
                 if not isinstance(answer, Appended):
                     continue
                 if answer.duplicate:

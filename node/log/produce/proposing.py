@@ -19,7 +19,7 @@ from node.base.rpc.errors import THROTTLE_RETRY_MS, ReadOnly, RequestRefused, re
 from node.base.work.steps import Steps, completed
 from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedBatch
 from node.log.produce.send_context import SendContext
-from node.partition.append_runs import dedup_ranges
+from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Append
 from node.store.metadata.partition_router import SMALL_PARTITION_SHARE
 from node.store.replica import codec

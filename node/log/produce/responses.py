@@ -46,7 +46,7 @@ class BatchResponses:
         counters.produce_requests += 1
         counters.produce_seconds.observe(now - batch.begun_at)
         if append.dedup_id or append.dedup_ids or isinstance(reply, AppendedInPart):
-            response, new_records = self._answer_by_run(batch, append, reply, leadership)
+            response, new_records = self._answer_by_part(batch, append, reply, leadership)
         else:
             response = self._success(batch, reply, leadership)
             new_records = 0 if reply.duplicate else append.record_count
@@ -55,7 +55,7 @@ class BatchResponses:
         counters.produce_bytes += len(append.batch) * new_records // append.record_count
         return response
 
-    def _answer_by_run(
+    def _answer_by_part(
         self,
         batch: ProducedBatch,
         append: Append,
@@ -64,13 +64,13 @@ class BatchResponses:
     ) -> tuple[wire.ProduceResponse, int]:
         """Returns the answer to a batch with dedup ids, and how many of its records are new."""
         counters = self._counters
-        runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
+        parts = reply.parts if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
         ids = append.dedup_ids or (append.dedup_id,)
         index_ranges = []
         responses = []
         first = 0
         stored = 0
-        for count, answer in runs:
+        for count, answer in parts:
             if isinstance(answer, Appended):
                 responses.append(self._success(batch, answer, leadership))
                 if not answer.duplicate:

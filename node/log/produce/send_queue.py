@@ -25,7 +25,7 @@ from node.log.produce.responses import BatchResponses
 from node.log.produce.send_context import SendContext
 from node.log.produce.split_answer import SplitAnswer
 from node.partition import commands
-from node.partition.append_runs import sequence_at
+from node.partition.append_parts import sequence_at
 from node.partition.commands import Appended, AppendedInPart
 from node.store.metadata.partition_router import topic_deleted
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID

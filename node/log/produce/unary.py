@@ -32,18 +32,18 @@ from quorumq.v1.records_pb2 import Record
 SHARED_BYTES_MAX = 16 << 10
 # A caller with less time cannot afford to wait for the batch in flight.
 _PATIENCE_S_MIN = 0.1
-_RUN_CALLS_MAX = 200
-_RUN_S_MAX = 0.2
-_RUNS_MAX = 1_000
+_BURST_CALLS_MAX = 200
+_BURST_S_MAX = 0.2
+_BURSTS_MAX = 1_000
 # A plain batch of one record begins with its count and the tag of its record list.
 _ONE_RECORD = b"\x10\x01\x22"
 
 
 @dataclass(slots=True)
-class _KeylessRun:
+class _KeylessBurst:
     """Sends overlapping calls without a key to one random partition, where they can share a batch.
 
-    A run is short, so that load still spreads and a slow partition catches few calls.
+    A burst is short, so that load still spreads and a slow partition catches few calls.
     """
 
     partition: int
@@ -72,7 +72,7 @@ class UnaryProduce:
         self._publisher = publisher
         self._random = random
         self._counters = counters
-        self._runs: dict[int, _KeylessRun] = {}  # by topic number
+        self._bursts: dict[int, _KeylessBurst] = {}  # by topic number
 
     async def produce(self, received: ReceivedProduce, call: Call) -> wire.ProduceResponse:
         """Stores the batch of one call. Raises RequestRefused."""
@@ -89,15 +89,15 @@ class UnaryProduce:
                 except RequestRefused:
                     self._counters.throttled_requests += 1
                     raise
-            run = None
+            burst = None
             if request.HasField("partition"):
                 partition = request.partition
             elif record.HasField("key") or record.dedup_id:
                 key = record.key if record.HasField("key") else record.dedup_id.encode()
                 partition = topic.partition_of_slot(zlib.crc32(key) % topic.hash_slots)
             else:
-                run = self._join_run(topic)
-                partition = run.partition
+                burst = self._join_burst(topic)
+                partition = burst.partition
             try:
                 response = await self._store_with_others(
                     request, topic, partition, encoded, record, deadline
@@ -105,8 +105,8 @@ class UnaryProduce:
             finally:
                 if user:
                     self._service.shares.give(user, len(encoded) + RECORD_OVERHEAD_BYTES)
-                if run is not None:
-                    self._leave_run(topic, run)
+                if burst is not None:
+                    self._leave_burst(topic, burst)
             if response is not None:
                 if self._publisher.pauses.slowed:
                     await self._publisher.pauses.wait([topic], deadline.at)
@@ -169,21 +169,21 @@ class UnaryProduce:
             )
         return response
 
-    def _join_run(self, topic: Topic) -> _KeylessRun:
-        run = self._runs.get(topic.number)
+    def _join_burst(self, topic: Topic) -> _KeylessBurst:
+        burst = self._bursts.get(topic.number)
         now = asyncio.get_running_loop().time()
-        if run is None or run.calls >= _RUN_CALLS_MAX or now >= run.ends_at:
-            if len(self._runs) >= _RUNS_MAX:
-                self._runs.clear()
+        if burst is None or burst.calls >= _BURST_CALLS_MAX or now >= burst.ends_at:
+            if len(self._bursts) >= _BURSTS_MAX:
+                self._bursts.clear()
             partition = self._random.randrange(0, topic.partitions)
-            run = self._runs[topic.number] = _KeylessRun(partition, now + _RUN_S_MAX)
-        run.calls += 1
-        return run
+            burst = self._bursts[topic.number] = _KeylessBurst(partition, now + _BURST_S_MAX)
+        burst.calls += 1
+        return burst
 
-    def _leave_run(self, topic: Topic, run: _KeylessRun) -> None:
-        """Ends a run in which no calls have overlapped."""
-        if run.calls == 1 and self._runs.get(topic.number) is run:
-            del self._runs[topic.number]
+    def _leave_burst(self, topic: Topic, burst: _KeylessBurst) -> None:
+        """Ends a burst in which no calls have overlapped."""
+        if burst.calls == 1 and self._bursts.get(topic.number) is burst:
+            del self._bursts[topic.number]
 
 
 def _single_record(received: ReceivedProduce) -> tuple[bytes, Record] | None:

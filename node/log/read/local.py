@@ -16,7 +16,7 @@ from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.sparse import is_dense, offset_deltas_of, surviving
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.partition.commands import ADDRESSED
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_bytes, row_columns, row_features
@@ -158,7 +158,7 @@ class LocalSource:
         if not machine.redrives.is_used:
             return self._deliveries(row, batch, first, end)
         responses: list[wire.ReadResponse] = []
-        for begin, last in runs(first, machine.redrives.present(first, end - first)):
+        for begin, last in inclusive_ranges(first, machine.redrives.present(first, end - first)):
             responses += self._deliveries(row, batch, begin, last + 1)
         return responses
 

@@ -18,7 +18,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import refuse_unknown_fields
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
@@ -269,7 +269,7 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
     batch = stored.batch
     skipped: int | None = 0  # the records before the first that survives; None if none does
     omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
-    omitted |= run_bits(0, first_offset - row.base_offset)
+    omitted |= range_bits(0, first_offset - row.base_offset)
     if omitted:
         skipped, batch = surviving(batch, omitted)
     if skipped is None:

@@ -14,7 +14,7 @@ from node.partition.redis_streams.ids import (
     RefPolicy,
     pack_id,
     unpack_ids,
-    unpack_runs,
+    unpack_ranges,
 )
 from node.v1 import entries_pb2 as pb
 
@@ -152,7 +152,7 @@ def deleted_at_once(queues: int) -> int:
 
 def added_of(result: pb.EntryResult) -> Sequence[IdOrFailure]:
     """Returns the outcome of each entry of a batch. A repeat has the id of its original."""
-    ids = unpack_runs(result.id_runs)
+    ids = unpack_ranges(result.id_runs)
     if not result.outcomes:
         return ids
     sources = {

@@ -15,10 +15,10 @@ from collections.abc import Callable, Sequence
 
 from cluster.interfaces import EngineReader
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_streams.aborts import entries_added
-from node.partition.redis_streams.ids import RUN_BYTES, PackedRuns, id_text, unpack_runs
+from node.partition.redis_streams.ids import RANGE_BYTES, PackedRanges, id_text, unpack_ranges
 from node.store.replica.fetching import Fetcher
 from node.store.replica.rows import row_columns
 from node.store.replica.store import PartitionStore
@@ -26,7 +26,7 @@ from node.store.storage.record_index import RecordRow
 from node.store.tiering.errors import NotCached
 from node.v1.command_pb2 import Columns
 
-RowIds = Sequence[int] | PackedRuns
+RowIds = Sequence[int] | PackedRanges
 
 _SEARCHES_PER_TURN = 16
 _IDS_PER_TURN = 1_000
@@ -39,7 +39,7 @@ def row_ids(store: PartitionStore, row: RecordRow, reader: EngineReader | None =
     columns = row_columns(row)
     packed = Columns.FromString(columns).entry_ids if columns else b""
     if packed:
-        return unpack_runs(packed) if len(packed) == RUN_BYTES else PackedRuns(packed)
+        return unpack_ranges(packed) if len(packed) == RANGE_BYTES else PackedRanges(packed)
     time_ms = store.index.stored_time_ms(row, reader)
     first = store.machine.entries.implied_id(row.base_offset, time_ms)
     return range(first, first + row.record_count)
@@ -59,7 +59,7 @@ def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int
     if first >= end or not machine.compacted:
         return range(first, end)
     bits = machine.stored_bits(first, end - first)
-    return range(first, end) if bits == run_bits(0, end - first) else offsets_of(first, bits)
+    return range(first, end) if bits == range_bits(0, end - first) else offsets_of(first, bits)
 
 
 def ids_at(ids: RowIds, base_offset: int, offsets: Sequence[int]) -> Sequence[int]:

@@ -28,7 +28,7 @@ from node.log.redis_streams.index import (
 )
 from node.partition.commands import ADDRESSED
 from node.partition.machine import PartitionMachine
-from node.partition.redis_streams.ids import ID_MAX, pack_runs, unpack_runs
+from node.partition.redis_streams.ids import ID_MAX, pack_ranges, unpack_ranges
 from node.store.replica.rows import row_features
 from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
@@ -56,7 +56,7 @@ class ReplyRoom(Protocol):
 
 
 def page_ids(page: EntryPage) -> Sequence[int]:
-    return unpack_runs(page.id_runs)
+    return unpack_ranges(page.id_runs)
 
 
 async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]) -> int:
@@ -102,26 +102,28 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
                 opened_bytes += cost
             base_offset, next_offset, batch_records, batch_ids, removed = opened[slot]
         index = offset - base_offset
-        count = 1 if removed else _run_length(offsets, covered - 1, next_offset)
+        count = 1 if removed else _range_length(offsets, covered - 1, next_offset)
         if count > 1:  # Consecutive entries are copied as one slice.
-            run, run_bytes = _fitting(batch_records[index : index + count], _PAGE_BYTES - size)
-            run_ids = ids_at(batch_ids, base_offset, range(offset, offset + len(run)))
-            id_runs += pack_runs(unpacked_ids) + pack_runs(run_ids)
+            adjacent, adjacent_bytes = _fitting(
+                batch_records[index : index + count], _PAGE_BYTES - size
+            )
+            adjacent_ids = ids_at(batch_ids, base_offset, range(offset, offset + len(adjacent)))
+            id_runs += pack_ranges(unpacked_ids) + pack_ranges(adjacent_ids)
             unpacked_ids.clear()
-            records += run
-            covered += len(run) - 1
-            size += run_bytes
+            records += adjacent
+            covered += len(adjacent) - 1
+            size += adjacent_bytes
         elif not (removed and (removed >> index) & 1):
             unpacked_ids.append(batch_ids[index])
             records.append(record := batch_records[index])
             size += len(record)
     page.records.extend(records)
-    page.id_runs = bytes(id_runs) + pack_runs(unpacked_ids)
+    page.id_runs = bytes(id_runs) + pack_ranges(unpacked_ids)
     await pause_if_large(size)
     return covered
 
 
-def _run_length(offsets: Sequence[int], at: int, end: int) -> int:
+def _range_length(offsets: Sequence[int], at: int, end: int) -> int:
     """Returns the number of offsets below `end` from `at` on if they are consecutive, or else 1."""
     first = offsets[at]
     count = min(end - first, len(offsets) - at)
@@ -174,7 +176,7 @@ async def fill_between(
             ids = row_ids(store, row)
             records, size = _fitting([batch_records[offset - base] for offset in offsets], room)
             page.records.extend(records)
-            id_runs.append(pack_runs(ids_at(ids, base, offsets[: len(records)])))
+            id_runs.append(pack_ranges(ids_at(ids, base, offsets[: len(records)])))
             wanted -= len(records)
             room -= size
             opened_bytes += cost

@@ -1,7 +1,7 @@
 """Uploads the batches that exceed the local retention of a partition, and proposes their Offload.
 
-A *segment* is a run of batches that becomes one object in the remote store. It is drafted, built in
-memory, put, confirmed by the replicas' nodes, and proposed. Its Offload command then moves the
+A *segment* is a range of batches that becomes one object in the remote store. It is drafted, built
+in memory, put, confirmed by the replicas' nodes, and proposed. Its Offload command then moves the
 *boundary* below which the replicas keep no records.
 
 A partition builds its next segment while earlier ones are on their way, and proposes them in order.

@@ -1,7 +1,7 @@
 """Keeps the state and the records of partitions fixed while a backup or a mirror copies them.
 
 A *capture* consists of database snapshots on the partition's leader. Its state is read in *pieces*,
-which are runs of checkpoint segments, and its records as pages of batches.
+which are sequences of checkpoint segments, and its records as pages of batches.
 """
 
 from __future__ import annotations
@@ -235,7 +235,9 @@ def last_transaction(machine: PartitionMachine) -> str:
 
 
 def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) -> None:
-    summary.ranges.extend(offset for run in machine.live_ranges() for offset in run)
+    summary.ranges.extend(
+        offset for offset_range in machine.live_ranges() for offset in offset_range
+    )
     summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms

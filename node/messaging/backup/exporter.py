@@ -40,7 +40,7 @@ from node.messaging.backup.places import routed
 from node.messaging.backup.shared_exporter import SharedExporter
 from node.messaging.schedules.pending import outcome_of
 from node.messaging.transactions.service import TransactionService
-from node.partition.redis_streams.ids import pack_runs
+from node.partition.redis_streams.ids import pack_ranges
 from node.store.metadata import kinds
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
@@ -361,5 +361,5 @@ def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRo
     columns = row_columns(row)
     if not (store.machine.time_corrections and store.machine.entries.is_active):
         return columns
-    ids = codec.with_entry_ids(b"", pack_runs(row_ids(store, row, snapshot)))
+    ids = codec.with_entry_ids(b"", pack_ranges(row_ids(store, row, snapshot)))
     return columns if columns.endswith(ids) else columns + ids

@@ -101,11 +101,11 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
         space = None
         for parcel in batch:
             message = parcel.message
-            if message.space != space:  # Consecutive messages of one space share a run.
+            if message.space != space:  # Consecutive messages of one space share a section.
                 space = message.space
-                run = request.runs.add(kind=space.kind, namespace=space.namespace)
-            run.topics.append(message.topic)
-            run.data.append(message.data)
+                section = request.runs.add(kind=space.kind, namespace=space.namespace)
+            section.topics.append(message.topic)
+            section.data.append(message.data)
         return request
 
     def _answered(self, batch: Sequence[_Forwarded], response: pb.LiveForwardResponse) -> None:

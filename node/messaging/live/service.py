@@ -222,16 +222,17 @@ class LiveFanOut:
         return answer.result() if answer.done() else await asyncio.shield(answer)
 
     def _accept(self, request: pb.LiveForwardRequest) -> asyncio.Future[pb.LiveForwardResponse]:
-        """Delivers forwarded messages, which come in *runs* of one space. The answer has the number
-        of deliveries of each message, and the first position of each run in an empty space."""
-        answer = _Answer(sum(len(run.topics) for run in request.runs))
+        """Delivers forwarded messages, which come in sections of one space. The answer has the
+        number of deliveries of each message, and the first position of each section in an empty
+        space."""
+        answer = _Answer(sum(len(section.topics) for section in request.runs))
         position = 0
-        for run in request.runs:
-            space = Space(SpaceKind(run.kind), run.namespace)
+        for section in request.runs:
+            space = Space(SpaceKind(section.kind), section.namespace)
             if space not in self._spaces:
                 answer.response.in_empty_space.append(position)
                 self._reported_until[request.node_id] = self._now() + _REPORTED_S
-            for topic, data in zip(run.topics, run.data, strict=True):
+            for topic, data in zip(section.topics, section.data, strict=True):
                 self.deliver(LiveMessage(space, topic, data), partial(answer.count, position))
                 position += 1
         return answer.future

@@ -151,7 +151,7 @@ class _Completion:
         self._done(self.failures)
 
 
-class _Run(NamedTuple):
+class _Bundle(NamedTuple):
     """Holds consecutive copies for a queue that have the same options. `size` is their charge."""
 
     indexes: list[int]
@@ -160,23 +160,23 @@ class _Run(NamedTuple):
     has_dedup_ids: bool
     partition: int | None
 
-    def batches(self) -> list[_Run]:
-        """Divides the run into parts that fit into a batch, or have one record."""
+    def batches(self) -> list[_Bundle]:
+        """Divides the bundle into parts that fit into a batch, or have one record."""
         if self.size <= BATCH_BYTES_MAX or len(self.records) == 1:
             return [self]
         middle = len(self.records) // 2
         return self._part(slice(middle)).batches() + self._part(slice(middle, None)).batches()
 
-    def _part(self, part: slice) -> _Run:
+    def _part(self, part: slice) -> _Bundle:
         records = self.records[part]
         size = sum(map(len, records)) + len(records) * RECORD_OVERHEAD_BYTES
         return self._replace(indexes=self.indexes[part], records=records, size=size)
 
 
 class _Share(NamedTuple):
-    """Lists the topics that get the same runs."""
+    """Lists the topics that get the same bundles."""
 
-    runs: list[_Run]
+    bundles: list[_Bundle]
     topics: list[Topic]
 
 
@@ -205,24 +205,24 @@ class _Part:
             audiences.setdefault(tuple(way), []).append(topic_id)
         return audiences
 
-    def runs(
+    def bundles(
         self, messages: Sequence[RoutedMessage], way: Sequence[tuple[Route, bool]]
-    ) -> list[_Run]:
+    ) -> list[_Bundle]:
         """Returns one audience's copies in order. `way` is its key in `audiences`."""
         copies = {
             message_index: (self.delayed if is_delayed else self.encoded)[message_index]
             for route, is_delayed in way
             for message_index in self.indexes[route]
         }
-        runs = []
-        for options, run in groupby(
+        bundles = []
+        for options, bundle in groupby(
             sorted(copies), lambda n: (messages[n].has_dedup_id, messages[n].route.partition)
         ):
-            indexes = list(run)
+            indexes = list(bundle)
             records = [copies[message_index] for message_index in indexes]
             size = sum(map(len, records)) + len(records) * RECORD_OVERHEAD_BYTES
-            runs.append(_Run(indexes, records, size, *options))
-        return runs
+            bundles.append(_Bundle(indexes, records, size, *options))
+        return bundles
 
 
 class CopySequence:
@@ -369,12 +369,12 @@ class CopySender:
             fan_out = exchange.namespace, exchange.name
         shares: dict[tuple[bool, int], list[_Share]] = {}
         for way, topic_ids in audiences.items():
-            runs = copies.runs(completion.messages, way)
-            found = yield from self._find_topics(completion, runs, topic_ids)
+            bundles = copies.bundles(completion.messages, way)
+            found = yield from self._find_topics(completion, bundles, topic_ids)
             for key, topics in found.items():
-                shares.setdefault(key, []).append(_Share(runs, topics))
+                shares.setdefault(key, []).append(_Share(bundles, topics))
             if len(audiences) > 1:
-                yield _LOOKUP_US + sum([len(run.indexes) for run in runs])
+                yield _LOOKUP_US + sum([len(bundle.indexes) for bundle in bundles])
         lanes = _lanes(completion.sequence, shares, fan_out)
         for number, (lane, delay_s, lane_shares) in enumerate(lanes):
             if number:
@@ -421,21 +421,21 @@ class CopySender:
         return copies
 
     def _find_topics(
-        self, completion: _Completion, runs: list[_Run], topic_ids: list[str]
+        self, completion: _Completion, bundles: list[_Bundle], topic_ids: list[str]
     ) -> Steps[dict[tuple[bool, int], list[Topic]]]:
         """Returns the topics by (whether a consumer waits there, id of the shared group that takes
         their copies together or 0)."""
         groups = self._publisher.groups
         takes_any_size = len(topic_ids) > 1 and groups.requests.stores_once(BATCH_BYTES_MAX)
         is_plain = all(
-            run.partition is None and (takes_any_size or run.size <= BATCH_BYTES_MAX)
-            for run in runs
+            bundle.partition is None and (takes_any_size or bundle.size <= BATCH_BYTES_MAX)
+            for bundle in bundles
         )
         found: dict[tuple[bool, int], list[Topic]] = {}
         for number, topic_id in enumerate(topic_ids, 1):
             if (topic := self._catalog.topic_by_id(topic_id)) is None:
-                for run in runs:
-                    for message_index in run.indexes:
+                for bundle in bundles:
+                    for message_index in bundle.indexes:
                         completion.queue_deleted(message_index)
             else:
                 completion.sequence.last_topics.append(topic)
@@ -455,20 +455,20 @@ class CopySender:
     ) -> int:
         """Submits a lane's copies at once, so that they share a request. Returns the cost."""
         cost_us = 0
-        for runs, topics in shares:
-            for run in chain.from_iterable(map(_Run.batches, runs)):
+        for bundles, topics in shares:
+            for bundle in chain.from_iterable(map(_Bundle.batches, bundles)):
                 completion.unanswered += 1
                 copies = GroupCopies(
                     lane=lane,
                     topics={topic.group_ids[0]: topic for topic in topics},
-                    records=run.records,
-                    size=run.size,
-                    has_dedup_ids=run.has_dedup_ids,
+                    records=bundle.records,
+                    size=bundle.size,
+                    has_dedup_ids=bundle.has_dedup_ids,
                     answer_by=completion.answer_by,
                     user=completion.user,
                     submitter=completion.sequence,
                     submit=submit,
-                    on_outcomes=partial(self._note_outcomes, completion, run.indexes),
+                    on_outcomes=partial(self._note_outcomes, completion, bundle.indexes),
                     done=completion.answer,
                 )
                 self._publisher.groups.add(copies, delay_s)
@@ -483,21 +483,21 @@ class CopySender:
         submit: Callable[..., None],
     ) -> Iterator[int]:
         cost_us = 0
-        for runs, topics in shares:
+        for bundles, topics in shares:
             for topic in topics:
                 if cost_us:
                     yield cost_us
                 cost_us = _QUEUE_US + self._publisher.groups.diverting_us(topic)
-                for run in runs:
+                for bundle in bundles:
                     completion.unanswered += 1
-                    cost_us += _COPY_US * len(run.indexes)
+                    cost_us += _COPY_US * len(bundle.indexes)
                     submit(
                         topic,
-                        run.records,
-                        done=partial(self._stored, completion, run.indexes, topic),
-                        has_dedup_ids=run.has_dedup_ids,
+                        bundle.records,
+                        done=partial(self._stored, completion, bundle.indexes, topic),
+                        has_dedup_ids=bundle.has_dedup_ids,
                         fan_out=fan_out,
-                        partition=run.partition,
+                        partition=bundle.partition,
                     )
 
     async def store(

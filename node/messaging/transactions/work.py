@@ -21,10 +21,10 @@ from node.partition.queues.update import QueueAcks
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.topic_settings import settings_of
 
-_RUNS_PER_COMMAND = 20_000  # A run is a range of acknowledged offsets.
-# These express the cost of records, and of a further request, as that of runs.
-_RECORDS_PER_RUN = 4
-_RUNS_PER_REQUEST = 10
+_RANGES_PER_COMMAND = 20_000  # A range is a range of acknowledged offsets.
+# These express the cost of records, and of a further request, as that of ranges.
+_RECORDS_PER_RANGE = 4
+_RANGES_PER_REQUEST = 10
 
 
 class PlannedBatch(NamedTuple):
@@ -49,14 +49,14 @@ class PartitionWork:
     def inputs(self) -> list[tuple[list[QueueAcks], list[PositionCommit]]]:
         """Divides the acknowledgements and positions into commands that apply quickly."""
         parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
-        part_cost = 0  # of the last part, in runs
+        part_cost = 0  # of the last part, in ranges
         for acks in self.acks:
-            # `acknowledged` has three numbers for each run, of which the last is its length.
-            run_count = len(acks.acknowledged) // 3 + len(acks.given_up)
+            # `acknowledged` has three numbers for each range, of which the last is its length.
+            range_count = len(acks.acknowledged) // 3 + len(acks.given_up)
             record_count = sum(acks.acknowledged[2::3])
-            cost = _RUNS_PER_REQUEST + run_count + record_count // _RECORDS_PER_RUN
+            cost = _RANGES_PER_REQUEST + range_count + record_count // _RECORDS_PER_RANGE
             part_cost += cost
-            if part_cost > _RUNS_PER_COMMAND or not parts:
+            if part_cost > _RANGES_PER_COMMAND or not parts:
                 parts.append(([], []))
                 part_cost = cost
             last_acks, _ = parts[-1]

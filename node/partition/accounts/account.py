@@ -16,15 +16,15 @@ from typing import NamedTuple
 
 from node.partition.state import SegmentReader
 
-RUNS_KEPT = 100
+RANGES_KEPT = 100
 
 Range = tuple[int, int]  # the first and the end offset
 
 # An Account's numbers, its count of totals, and whether it is pooled.
 _HEAD = struct.Struct("<Q?qQQQQB?")
 _TOTAL = struct.Struct("<B?QQ")  # a key and a value of Totals
-_HISTORY = struct.Struct("<QH")  # `complete_from`, and how many runs follow
-_RUN = struct.Struct("<QQB?QQ")  # a RemovedRun
+_HISTORY = struct.Struct("<QH")  # `complete_from`, and how many ranges follow
+_RANGE = struct.Struct("<QQB?QQ")  # a RemovedRange
 
 
 class Cause(IntEnum):
@@ -62,7 +62,7 @@ def with_total(
     return changed
 
 
-class RemovedRun(NamedTuple):
+class RemovedRange(NamedTuple):
     """Describes the offsets from `first` to `end`, which left between two wall times."""
 
     first: int
@@ -74,69 +74,74 @@ class RemovedRun(NamedTuple):
 
 
 class RemovalHistory(NamedTuple):
-    """Lists the last RUNS_KEPT runs of removed offsets, oldest first. It has every removal of an
-    offset from `complete_from` on."""
+    """Lists the last RANGES_KEPT ranges of removed offsets, oldest first. It has every removal of
+    an offset from `complete_from` on."""
 
     complete_from: int = 0
-    runs: tuple[RemovedRun, ...] = ()
+    removals: tuple[RemovedRange, ...] = ()
 
-    def find(self, offset: int) -> RemovedRun | None:
-        """Returns the earliest run with the offset, since later ones may span removed records."""
-        return next((run for run in self.runs if run.first <= offset < run.end), None)
+    def find(self, offset: int) -> RemovedRange | None:
+        """Returns the earliest range with the offset, since later ones may span removed records."""
+        return next(
+            (removed for removed in self.removals if removed.first <= offset < removed.end), None
+        )
 
     def added(
         self, ranges: Iterable[Range], end: int, cause: Cause, is_dead_letter: bool, at_ms: int
     ) -> RemovalHistory:
         """Returns the history with further sorted ranges, which lie below `end`. If there are too
         many to keep, it stops reading them, and is complete only from `end` on."""
-        runs = list(self.runs)
-        new = list(islice(ranges, RUNS_KEPT + 1))
+        removals = list(self.removals)
+        new = list(islice(ranges, RANGES_KEPT + 1))
         for first, stop in new:
             start = first
             first_at_ms = at_ms
-            if runs:
-                last = runs[-1]
+            if removals:
+                last = removals[-1]
                 is_alike = last.cause == cause and last.is_dead_letter == is_dead_letter
-                if is_alike and last.end == first:  # The new run absorbs the last one.
-                    runs.pop()
+                if is_alike and last.end == first:  # The new range absorbs the last one.
+                    removals.pop()
                     start = last.first
                     first_at_ms = last.first_at_ms
-            runs.append(RemovedRun(start, stop, cause, is_dead_letter, first_at_ms, at_ms))
-        complete_from = max(self.complete_from, end if len(new) > RUNS_KEPT else 0)
-        return _bounded(complete_from, runs)
+            removals.append(RemovedRange(start, stop, cause, is_dead_letter, first_at_ms, at_ms))
+        complete_from = max(self.complete_from, end if len(new) > RANGES_KEPT else 0)
+        return _bounded(complete_from, removals)
 
     def without(self, first: int, end: int) -> RemovalHistory:
         """Forgets the offsets from `first` to `end`, which no longer count as removed."""
-        runs = []
-        for run in self.runs:
-            if run.first < first:
-                runs.append(run if run.end <= first else run._replace(end=first))
-            if run.end > end:
-                runs.append(run if run.first >= end else run._replace(first=end))
+        removals = []
+        for removed in self.removals:
+            if removed.first < first:
+                removals.append(removed if removed.end <= first else removed._replace(end=first))
+            if removed.end > end:
+                removals.append(removed if removed.first >= end else removed._replace(first=end))
         # Nothing in the range is removed now, so the complete part may extend down across it.
         joins_complete_part = first < self.complete_from <= end
-        return _bounded(first if joins_complete_part else self.complete_from, runs)
+        return _bounded(first if joins_complete_part else self.complete_from, removals)
 
     def encode(self) -> bytes:
-        head = _HISTORY.pack(self.complete_from, len(self.runs))
-        return head + b"".join([_RUN.pack(*run) for run in self.runs])
+        head = _HISTORY.pack(self.complete_from, len(self.removals))
+        return head + b"".join([_RANGE.pack(*removed) for removed in self.removals])
 
 
 NO_REMOVALS = RemovalHistory()
 
 
-def _bounded(complete_from: int, runs: list[RemovedRun]) -> RemovalHistory:
-    """Returns a history of the newest RUNS_KEPT runs, which is complete only above the others."""
-    for forgotten in runs[:-RUNS_KEPT]:
+def _bounded(complete_from: int, removals: list[RemovedRange]) -> RemovalHistory:
+    """Returns a history of the newest RANGES_KEPT ranges, which is complete only above the
+    others."""
+    for forgotten in removals[:-RANGES_KEPT]:
         complete_from = max(complete_from, forgotten.end)
-    return RemovalHistory(complete_from, tuple(runs[-RUNS_KEPT:]))
+    return RemovalHistory(complete_from, tuple(removals[-RANGES_KEPT:]))
 
 
 def read_history(reader: SegmentReader) -> RemovalHistory:
     complete_from, count = reader.numbers(_HISTORY)
-    rows = [reader.numbers(_RUN) for _ in range(count)]
-    runs = tuple(RemovedRun(first, end, Cause(cause), *rest) for first, end, cause, *rest in rows)
-    return RemovalHistory(complete_from, runs)
+    rows = [reader.numbers(_RANGE) for _ in range(count)]
+    removals = tuple(
+        RemovedRange(first, end, Cause(cause), *rest) for first, end, cause, *rest in rows
+    )
+    return RemovalHistory(complete_from, removals)
 
 
 @dataclass(slots=True)
@@ -171,12 +176,12 @@ class Account:
 
     def acknowledge_removed(self, offset: int) -> None:
         """Corrects the removal of a record that had reached its consumer nevertheless."""
-        run = self.history.find(offset)
-        if run is None or run.is_dead_letter or not self.totals:
+        removed = self.history.find(offset)
+        if removed is None or removed.is_dead_letter or not self.totals:
             return
-        if (total := self.totals.get((run.cause, False))) is not None:
+        if (total := self.totals.get((removed.cause, False))) is not None:
             _, latest_ms = total
-            self.totals = with_total(self.totals, run.cause, False, -1, latest_ms)
+            self.totals = with_total(self.totals, removed.cause, False, -1, latest_ms)
             self.history = self.history.without(offset, offset + 1)
             self.acknowledged += 1
 

@@ -6,7 +6,7 @@ or neighbouring chunks without survivors. The length of its `packed` bytes tells
 
 - empty: all offsets are removed;
 - CHUNK_OFFSETS / 8: a bitmap of the removed offsets;
-- odd: a tag and four bytes per removed run, as aborted transactions leave them;
+- odd: a tag and four bytes per removed range, as aborted transactions leave them;
 - otherwise: two bytes per removed offset, or per survivor if those are fewer.
 
 A *survivor* is an offset that is not removed. Ranges include `first` and exclude `end`.
@@ -22,7 +22,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from node.partition.cleanup.holes import Holes
-from node.partition.offset_bits import bits_at, first_bit, offsets_of, run_bits
+from node.partition.offset_bits import bits_at, first_bit, offsets_of, range_bits
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 CHUNK_OFFSETS = 16_384
@@ -32,11 +32,11 @@ STATE_BYTES_MAX = 16 << 20
 ABORTED_BYTES_MAX = 64 << 20
 _PIECE_BYTES = 400  # the memory of a piece without its offsets
 
-_WHOLE_CHUNK = run_bits(0, CHUNK_OFFSETS)
+_WHOLE_CHUNK = range_bits(0, CHUNK_OFFSETS)
 _LISTED_MAX = CHUNK_OFFSETS // 16  # a longer list of offsets is larger than the bitmap
-_RUN = struct.Struct("<HH")  # the first and the end offset delta of a run within its chunk
-_RUNS_TAG = b"r"  # precedes a list of runs, whose length is therefore odd
-_RUNS_BYTES_MAX = 128 * _RUN.size
+_RANGE = struct.Struct("<HH")  # the first and the end offset delta of a range within its chunk
+_RANGES_TAG = b"r"  # precedes a list of ranges, whose length is therefore odd
+_RANGES_BYTES_MAX = 128 * _RANGE.size
 _PIECE = b"compacted/%016x"
 _SERIAL = b"compacted/serial"
 _PIECE_HEAD = struct.Struct("<QQQQQH")  # the numbers of a _Piece, and the length of `packed`
@@ -46,8 +46,8 @@ _end = attrgetter("end")
 
 
 class _Piece(NamedTuple):
-    """Describes the offsets from `first` to `end`: one chunk, or a run of chunks without survivors.
-    `serial` is that of the last removal within it."""
+    """Describes the offsets from `first` to `end`: one chunk, or a range of chunks without
+    survivors. `serial` is that of the last removal within it."""
 
     first: int
     end: int
@@ -107,7 +107,7 @@ class CompactedOffsets:
         for index in self._overlapping(base, base + count):
             piece = pieces[index]
             first = max(base, piece.first)
-            part = run_bits(0, min(base + count, piece.end) - first)
+            part = range_bits(0, min(base + count, piece.end) - first)
             if not piece.is_full:
                 part &= _unpack(piece.packed, piece.records) >> (first - piece.first)
             removed |= part << (first - base)
@@ -126,7 +126,7 @@ class CompactedOffsets:
         while (piece := self._piece_at(offset)) is not None:
             kept = _survivors(piece)
             if kept:
-                kept &= run_bits(0, offset + 1 - piece.first)
+                kept &= range_bits(0, offset + 1 - piece.first)
             if kept:
                 return piece.first + kept.bit_length() - 1
             offset = piece.first - 1
@@ -173,9 +173,9 @@ class CompactedOffsets:
         """Adds the new offsets from `first` to `end` that have no bit in `kept`, and never had a
         record here. It does so even if the set is at its limit."""
         if not kept:
-            self.add_run(first, end, 0)
+            self.add_range(first, end, 0)
             return
-        gaps = (run_bits(0, end - first) & ~kept) << (first % CHUNK_OFFSETS)
+        gaps = (range_bits(0, end - first) & ~kept) << (first % CHUNK_OFFSETS)
         for base in range(first - first % CHUNK_OFFSETS, end, CHUNK_OFFSETS):
             if gaps & _WHOLE_CHUNK:
                 self._add(base, gaps & _WHOLE_CHUNK, 0)
@@ -189,7 +189,7 @@ class CompactedOffsets:
         self.serial += 1
         self._put(indexes, _chunk(base, bits, stored_bytes, self.serial))
 
-    def add_run(self, first: int, end: int, stored_bytes: int) -> None:
+    def add_range(self, first: int, end: int, stored_bytes: int) -> None:
         """Adds new offsets from `first` to `end`, even if the set is at its limit."""
         self.serial += 1
         while first < end:
@@ -204,7 +204,7 @@ class CompactedOffsets:
             )
             records = existing.records + stop - first
             size = existing.stored_bytes + share
-            packed = _with_run(existing, first, stop) if records < CHUNK_OFFSETS else b""
+            packed = _with_range(existing, first, stop) if records < CHUNK_OFFSETS else b""
             self._put(indexes, _Piece(base, existing.end, records, size, self.serial, packed))
             first = stop
             stored_bytes = stored_bytes - share
@@ -303,18 +303,18 @@ def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
     return _Piece(base, base + CHUNK_OFFSETS, records, stored_bytes, serial, packed)
 
 
-def _with_run(chunk: _Piece, first: int, end: int) -> bytes:
-    """Returns the packed offsets of a chunk with a further run."""
+def _with_range(chunk: _Piece, first: int, end: int) -> bytes:
+    """Returns the packed offsets of a chunk with a further range."""
     first = first - chunk.first
     end = end - chunk.first
     packed = chunk.packed
-    is_run_list = len(packed) % 2 == 1
-    if not chunk.records or (is_run_list and len(packed) < _RUNS_BYTES_MAX):
-        return (packed or _RUNS_TAG) + _RUN.pack(first, end)
+    is_range_list = len(packed) % 2 == 1
+    if not chunk.records or (is_range_list and len(packed) < _RANGES_BYTES_MAX):
+        return (packed or _RANGES_TAG) + _RANGE.pack(first, end)
     # A bitmap is read directly: it is about to change, and would only fill `_unpack`'s cache.
     is_bitmap = len(packed) == CHUNK_OFFSETS // 8
     bits = int.from_bytes(packed, "little") if is_bitmap else _unpack(packed, chunk.records)
-    return (bits | run_bits(first, end - first)).to_bytes(CHUNK_OFFSETS // 8, "little")
+    return (bits | range_bits(first, end - first)).to_bytes(CHUNK_OFFSETS // 8, "little")
 
 
 @lru_cache(maxsize=256)
@@ -323,7 +323,7 @@ def _unpack(packed: bytes, records: int) -> int:
     if len(packed) == CHUNK_OFFSETS // 8:
         return int.from_bytes(packed, "little")
     if len(packed) % 2:
-        return sum(run_bits(first, end - first) for first, end in _RUN.iter_unpack(packed[1:]))
+        return sum(range_bits(first, end - first) for first, end in _RANGE.iter_unpack(packed[1:]))
     listed = bits_at(struct.unpack(f"<{len(packed) // 2}H", packed), CHUNK_OFFSETS)
     return listed if records < _LISTED_MAX else listed ^ _WHOLE_CHUNK
 
@@ -353,7 +353,7 @@ def _slice(piece: _Piece, first: int, end: int) -> list[_Piece]:
             parts.append(_Piece(first, stop, stop - first, piece.share(stop - first), piece.serial))
         else:
             stop = min(end, base + CHUNK_OFFSETS)
-            if bits := run_bits(first - base, stop - first) & ~_survivors(piece):
+            if bits := range_bits(first - base, stop - first) & ~_survivors(piece):
                 parts.append(_chunk(base, bits, piece.share(bits.bit_count()), piece.serial))
         first = stop
     return parts

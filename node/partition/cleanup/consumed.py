@@ -1,11 +1,11 @@
 """Finds the batches that no subscription needs although older records remain.
 
 The leader removes them with a Trim command. Records are settled individually, but only whole
-batches can be removed. Runs of settled records are therefore looked up in the record index, the
+batches can be removed. Ranges of settled records are therefore looked up in the record index, the
 longest first and a limited number at a time.
 
 Sets of offsets are bitmaps, one for each *block*: bit i of block `number` stands for the offset
-`number` * BLOCK_OFFSETS + i. A *hole* is a run of removed batches.
+`number` * BLOCK_OFFSETS + i. A *hole* is a range of removed batches.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from itertools import islice
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import FindBatch
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, by_block, run_bits, runs
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block, inclusive_ranges, range_bits
 
-_RUNS_PER_SCAN = 10_000
+_RANGES_PER_SCAN = 10_000
 _OFFSETS_PER_SCAN = 4_096 * BLOCK_OFFSETS
 _LOOKED_UP_AT_ONCE = 200
 
-Run = tuple[int, int]  # first <= offset < end
+OffsetRange = tuple[int, int]  # first <= offset < end
 
 
 class ConsumedBatches:
@@ -32,7 +32,7 @@ class ConsumedBatches:
     def __init__(self) -> None:
         self.is_exhausted = False  # The last call has covered the partition, and found nothing.
         self._resume_offset = 0  # where the next scan begins; 0 after a scan that reached the end
-        self._without_batch: dict[Run, None] = {}  # runs known to contain no whole batch
+        self._without_batch: dict[OffsetRange, None] = {}  # ranges known to contain no whole batch
 
     def find(
         self,
@@ -50,45 +50,50 @@ class ConsumedBatches:
         removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
         end = min(removable.end, machine.stable_offset, machine.next_offset - 1)
         begin = max(first_offset, self._resume_offset)
-        removable_runs = self._scan(machine, removable, begin, end)
-        holes = self._look_up(machine, batch_at, removable_runs)
+        removable_ranges = self._scan(machine, removable, begin, end)
+        holes = self._look_up(machine, batch_at, removable_ranges)
         has_scanned_all = begin == first_offset and not self._resume_offset
-        self.is_exhausted = has_scanned_all and len(self._without_batch) == len(removable_runs)
+        self.is_exhausted = has_scanned_all and len(self._without_batch) == len(removable_ranges)
         return tuple(sorted(holes))
 
     def _scan(
         self, machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
-    ) -> list[Run]:
-        """Returns the removable runs within the limits of one scan, and notes where to resume."""
+    ) -> list[OffsetRange]:
+        """Returns the removable ranges within the limits of one scan, and notes where to resume."""
         self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
         end = min(end, begin + _OFFSETS_PER_SCAN)
-        removable_runs = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
-        if len(removable_runs) == _RUNS_PER_SCAN:
-            _, self._resume_offset = removable_runs[-1]
-        return removable_runs
+        removable_ranges = list(islice(_ranges(machine, removable, begin, end), _RANGES_PER_SCAN))
+        if len(removable_ranges) == _RANGES_PER_SCAN:
+            _, self._resume_offset = removable_ranges[-1]
+        return removable_ranges
 
     def _look_up(
-        self, machine: PartitionMachine, batch_at: FindBatch, removable_runs: list[Run]
+        self, machine: PartitionMachine, batch_at: FindBatch, removable_ranges: list[OffsetRange]
     ) -> list[Hole]:
-        """Returns the whole batches of the longest runs, and remembers the runs that have none."""
-        without_batch = {run: None for run in removable_runs if run in self._without_batch}
+        """Returns the whole batches of the longest ranges, and remembers the ranges that have
+        none."""
+        without_batch = {
+            offset_range: None
+            for offset_range in removable_ranges
+            if offset_range in self._without_batch
+        }
         candidates = (
-            run
-            for run in removable_runs
-            if run not in without_batch and machine.holes.has_room_for(*run)
+            offset_range
+            for offset_range in removable_ranges
+            if offset_range not in without_batch and machine.holes.has_room_for(*offset_range)
         )
         holes = []
-        for run in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=_length):
-            if hole := _whole_batches(batch_at, *run):
+        for offset_range in nlargest(_LOOKED_UP_AT_ONCE, candidates, key=_length):
+            if hole := _whole_batches(batch_at, *offset_range):
                 holes.append(hole)
             else:
-                without_batch[run] = None
+                without_batch[offset_range] = None
         self._without_batch = without_batch
         return holes
 
 
-def _length(run: Run) -> int:
-    first, end = run
+def _length(offset_range: OffsetRange) -> int:
+    first, end = offset_range
     return end - first
 
 
@@ -134,27 +139,29 @@ class _RemovableRecords:
 
 def _below(end: int, number: int) -> int:
     """Returns the bits of a block's offsets below `end`."""
-    return run_bits(0, min(BLOCK_OFFSETS, max(0, end - number * BLOCK_OFFSETS)))
+    return range_bits(0, min(BLOCK_OFFSETS, max(0, end - number * BLOCK_OFFSETS)))
 
 
-def _runs(
+def _ranges(
     machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
-) -> Iterator[Run]:
-    """Yields the maximal runs of removable records that are still stored."""
+) -> Iterator[OffsetRange]:
+    """Yields the maximal ranges of removable records that are still stored."""
     for stored_first, stored_end in _between_holes(machine, begin, end):
-        first = stop = stored_first  # the run so far, which may continue in the next block
+        first = stop = stored_first  # the range so far, which may continue in the next block
         for number, bits in by_block(stored_first, stored_end):
-            for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & removable.block(number)):
-                if run_first != stop:
+            for range_first, range_last in inclusive_ranges(
+                number * BLOCK_OFFSETS, bits & removable.block(number)
+            ):
+                if range_first != stop:
                     if first < stop:
                         yield first, stop
-                    first = run_first
-                stop = run_last + 1
+                    first = range_first
+                stop = range_last + 1
         if first < stop:
             yield first, stop
 
 
-def _between_holes(machine: PartitionMachine, begin: int, end: int) -> Iterator[Run]:
+def _between_holes(machine: PartitionMachine, begin: int, end: int) -> Iterator[OffsetRange]:
     position = machine.live_offset(begin)
     for hole in machine.holes.within(position, end):
         yield position, hole.first_offset
@@ -169,7 +176,7 @@ def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]
     for queue in machine.queues:
         for row in queue.dead_letters.values():
             if row.base_offset < max(queue.settled.floor, expired_end):
-                for first, last in runs(row.base_offset, row.bits):
+                for first, last in inclusive_ranges(row.base_offset, row.bits):
                     for number, bits in by_block(first, last + 1):
                         bits_by_block[number] = bits_by_block.get(number, 0) | bits
     return bits_by_block
@@ -184,7 +191,7 @@ def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
     first_offset = first_batch.base_offset
     start_bytes = first_batch.start_bytes
     first_index = first_batch.entry_index
-    if first_offset < first:  # The first batch begins before the run, so it stays.
+    if first_offset < first:  # The first batch begins before the range, so it stays.
         first_offset = first_batch.next_offset
         start_bytes += first_batch.stored_bytes
         first_index += 1
@@ -193,7 +200,7 @@ def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
     )  # compaction may have emptied the batches before it
     end_bytes = last_batch.start_bytes
     last_index = last_batch.entry_index - 1
-    if last_batch.next_offset <= end:  # The last batch ends within the run, so it goes too.
+    if last_batch.next_offset <= end:  # The last batch ends within the range, so it goes too.
         next_offset = last_batch.next_offset
         end_bytes += last_batch.stored_bytes
         last_index += 1

@@ -1,6 +1,6 @@
 """Decides, on a partition's leader, which records retention removes with a Trim command.
 
-A Trim removes a prefix of the partition, and *holes*: runs of batches between records that stay.
+A Trim removes a prefix of the partition, and *holes*: ranges of batches between records that stay.
 Sets of offsets are bitmaps, one for each *block*: bit i of block `number` stands for the offset
 `number` * BLOCK_OFFSETS + i.
 """
@@ -16,7 +16,7 @@ from node.partition.cleanup.consumed import ConsumedBatches
 from node.partition.cleanup.retention import FindBatch, first_offset_by_bytes, first_offset_by_time
 from node.partition.commands import Stamp, Trim
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, by_block, runs
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block, inclusive_ranges
 
 # One step stops after this much work, in index rows. A delayed batch costs one more row for every
 # _DUE_TIMES_PER_ROW records.
@@ -218,7 +218,7 @@ class DueTrims:
 
 def _lowest_offset(bits_by_block: dict[int, int]) -> int:
     number = min(bits_by_block)
-    offset, _ = next(runs(number * BLOCK_OFFSETS, bits_by_block[number]))
+    offset, _ = next(inclusive_ranges(number * BLOCK_OFFSETS, bits_by_block[number]))
     return offset
 
 

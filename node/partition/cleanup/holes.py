@@ -1,4 +1,4 @@
-"""Tracks holes: runs of batches that were removed although older records remain.
+"""Tracks holes: ranges of batches that were removed although older records remain.
 
 Without them, one record that is never settled would keep every later batch on disk.
 """

@@ -104,10 +104,10 @@ class Appended(Reply):
 
 @dataclass(slots=True)
 class AppendedInPart(Reply):
-    """Answers an Append with `dedup_ids` of which some records were not stored. `runs` has the
-    length and the answer of each run of records, in the order of the batch."""
+    """Answers an Append with `dedup_ids` of which some records were not stored. `parts` has the
+    length and the answer of each part of the batch, in order."""
 
-    runs: list[tuple[int, Appended | CommandRefused]]
+    parts: list[tuple[int, Appended | CommandRefused]]
 
 
 @dataclass(slots=True)
@@ -126,7 +126,7 @@ class RecordsAppended:
     features: int
     columns: bytes
     skipped: int = 0  # a bit for each record of the batch that was not stored
-    ids: bytes = b""  # the runs of entry ids, unless they follow from the time and the offsets
+    ids: bytes = b""  # the ranges of entry ids, unless they follow from the time and the offsets
 
 
 @dataclass(slots=True)

@@ -6,7 +6,7 @@ keeps the source's ids and indexes, so the source's later commands apply to it u
     BeginCopy ──► Append and SkipOffsets ──► StageState (in parts) ──► FinishCopy
 
 During a copy, `machine.mirror` has the Raft index of BeginCopy in `copy_index`, and the partition's
-end at that time in `copy_offset`. Otherwise both are 0. A *hole* is a run of removed batches.
+end at that time in `copy_offset`. Otherwise both are 0. A *hole* is a range of removed batches.
 """
 
 from __future__ import annotations

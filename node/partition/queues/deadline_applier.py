@@ -63,7 +63,7 @@ class DeadlineApplier:
         """Extends the held records within the (first, count) ranges, or all without ranges."""
         lease = self._queue.leases.get(lease_id)
         settled = self._queue.settled
-        if ranges and all(settled.holds_run(first, first + count) for first, count in ranges):
+        if ranges and all(settled.holds_range(first, first + count) for first, count in ranges):
             return SettlementOutcome.ALREADY_SETTLED
         if lease is None:
             if ranges:

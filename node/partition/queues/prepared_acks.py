@@ -23,13 +23,13 @@ _Letter = tuple[str, bytes] | None
 
 
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
-    """Returns the first and last offset of a run that its lease no longer holds completely.
+    """Returns the first and last offset of a range that its lease no longer holds completely.
 
     A record that is already settled is lost too, because somebody else may have processed it. One
     that this transaction has taken from the same lease is not, so a repeat is accepted.
     """
     taken: dict[int, list[Prepared]] | None = None
-    for lease_id, first, count, _ in _runs(acks):
+    for lease_id, first, count, _ in _ranges(acks):
         lease = queue.leases.get(_holder(queue, lease_id, first, count))
         held = 0 if lease is None else within(lease, first, count).bit_count()
         if held < count:
@@ -44,7 +44,7 @@ def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, in
 def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
     """Moves the records that are still leased into one row for each lease and action."""
     chosen: dict[tuple[int, int, _Letter], int] = {}
-    for lease_id, first, count, letter in _runs(acks):
+    for lease_id, first, count, letter in _ranges(acks):
         row_id = _holder(queue, lease_id, first, count)
         if (lease := queue.leases.get(row_id)) is not None:
             key = row_id, lease_id, letter
@@ -89,14 +89,19 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
             requeuer.fail(failed, row.bits, TRANSACTION_ABORTED)
 
 
-def _runs(acks: QueueAcks) -> Iterator[tuple[int, int, int, _Letter]]:
-    """Yields the lease id, the first offset, the count and the action of each run of records."""
+def _ranges(acks: QueueAcks) -> Iterator[tuple[int, int, int, _Letter]]:
+    """Yields the lease id, the first offset, the count and the action of each range of records."""
     numbers = iter(acks.acknowledged)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
         if lease_id != PENDING_LEASE_ID:  # redis_groups/staged.py handles those.
             yield lease_id, first, count, None
-    for run in acks.given_up:
-        yield run.lease_id, run.first, run.count, (run.reason, run.headers)
+    for offset_range in acks.given_up:
+        yield (
+            offset_range.lease_id,
+            offset_range.first,
+            offset_range.count,
+            (offset_range.reason, offset_range.headers),
+        )
 
 
 def _holder(queue: Queue, lease_id: int, first: int, count: int) -> int:

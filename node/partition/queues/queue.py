@@ -33,7 +33,7 @@ from node.partition.commands import (
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
-from node.partition.offset_bits import SettledOffsets, ranges_of, run_bits, runs
+from node.partition.offset_bits import SettledOffsets, inclusive_ranges, range_bits, ranges_of
 from node.partition.queues.rows import (
     DroppedRecords,
     History,
@@ -350,7 +350,7 @@ class Queue:
         Returns the bits of the others, which the caller must settle or put into a row.
         """
         base_offset = self.cursor
-        bits = run_bits(0, count)
+        bits = range_bits(0, count)
         self.cursor += count
         if self.group is not None and not is_for_group:
             self.group.overtaken(base_offset, self.cursor)
@@ -363,13 +363,13 @@ class Queue:
             for offset in passed:
                 del self.cancelled[offset]
                 bits ^= 1 << (offset - base_offset)
-            self.settled.add(base_offset, bits ^ run_bits(0, count))
+            self.settled.add(base_offset, bits ^ range_bits(0, count))
         if holes := self.context.holes:
             for hole in holes.within(base_offset, self.cursor + 1):
                 first = hole.first_offset
                 end = min(hole.next_offset, self.cursor)
-                bits &= ~run_bits(first - base_offset, end - first)
-                self.settled.add_run(first, hole.next_offset)
+                bits &= ~range_bits(first - base_offset, end - first)
+                self.settled.add_range(first, hole.next_offset)
                 self.cursor = max(self.cursor, hole.next_offset)
         if compacted := self.context.compacted:
             removed = compacted.bits(base_offset, count)
@@ -383,14 +383,14 @@ class Queue:
         if self.group is None or row.history.delivery_count:
             return
         if self.context.machine_version >= features.CLASSIFIED_GROUPS:
-            for first, last in runs(row.base_offset, bits):
+            for first, last in inclusive_ranges(row.base_offset, bits):
                 self.group.overtaken(first, last + 1)
 
     def skip_gap(self) -> None:
         """Moves the cursor past records that are compacted or in a hole."""
         offset = skip_gaps(self.cursor, self.context.holes, self.context.compacted)
         if offset > self.cursor:
-            self.settled.add_run(self.cursor, offset)
+            self.settled.add_range(self.cursor, offset)
             self.cursor = offset
 
     def _forget_cancelled_below(self, end: int) -> None:
@@ -563,7 +563,7 @@ class Queue:
     def skip_to(self, position: int) -> None:
         """Settles the records from the cursor to `position`."""
         if position > self.cursor:
-            self.settled.add_run(self.cursor, position)
+            self.settled.add_range(self.cursor, position)
             self.cursor = position
             self._forget_cancelled_below(position)
             self.skip_gap()
@@ -585,7 +585,9 @@ class Queue:
         The partition may have merged them with their neighbours. Most are settled here already.
         """
         ranges = [(hole.first_offset, hole.next_offset) for hole in holes]
-        ranges = [run for run in ranges if not self.settled.holds_run(*run)]
+        ranges = [
+            offset_range for offset_range in ranges if not self.settled.holds_range(*offset_range)
+        ]
         if not ranges:
             return
         self._withdraw(ranges)
@@ -595,18 +597,20 @@ class Queue:
             if first <= self.cursor:
                 if self.cursor < end:
                     self.cursor = end = self.context.holes.skip(end)
-                self.settled.add_run(first, end)
+                self.settled.add_range(first, end)
         if self.context.compacted:
             self.skip_gap()
 
     def remove_deleted(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Settles the records of sorted (first, end) ranges that were just added to `compacted`."""
-        ranges = [run for run in ranges if not self.settled.holds_run(*run)]
+        ranges = [
+            offset_range for offset_range in ranges if not self.settled.holds_range(*offset_range)
+        ]
         behind = [(first, min(end, self.cursor)) for first, end in ranges if first < self.cursor]
         if behind:
             self._withdraw(behind)
             for first, end in behind:
-                self.settled.add_run(first, end)
+                self.settled.add_range(first, end)
         if self.cancelled:
             for first, end in ranges:
                 self.cancelled = {n: None for n in self.cancelled if not first <= n < end}

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from node.partition.commands import CommandRefused, EndRedrive, Reason, Redrive, Redriven
-from node.partition.offset_bits import SettledOffsets, bytes_of, run_bits
+from node.partition.offset_bits import SettledOffsets, bytes_of, range_bits
 from node.partition.queues.tables import SKIPPED_LETTER_NUMBERS
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
@@ -55,7 +55,7 @@ class Redrives:
         self._end_offset = 0  # It covers the dead letters below this offset.
         self._moved_count = 0  # It has moved this many, including those in transit.
         self._next_number = 1  # of the next dead letter to depart
-        # The latest run of returned records is _returned_from <= offset < _returned_to.
+        # The latest range of returned records is _returned_from <= offset < _returned_to.
         self._returned_from = 0
         self._returned_to = 0
         self._has_changed = False
@@ -140,7 +140,7 @@ class Redrives:
 
     def present(self, first: int, count: int) -> int:
         """Returns the bits of those of the records that readers still see."""
-        return self.departed.unsettled(first, run_bits(0, count))
+        return self.departed.unsettled(first, range_bits(0, count))
 
     def trim(self, first_offset: int) -> None:
         """Notes a trim, from which `needed_from` has excluded the letters in transit."""
@@ -169,7 +169,7 @@ class Redrives:
 
     @property
     def last_returned(self) -> range:
-        """The offsets of the latest run of records that came back. No later record did."""
+        """The offsets of the latest range of records that came back. No later record did."""
         return range(self._returned_from, self._returned_to)
 
     def shared_end(self, next_offset: int) -> int:

@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.partition.accounts.account import Cause
-from node.partition.offset_bits import bytes_of, lowest, offsets_of, run_bits
+from node.partition.offset_bits import bytes_of, lowest, offsets_of, range_bits
 from node.partition.queues.update import LEASE_EXPIRED, LetterRoute
 from node.partition.state import FORMAT_VERSION, VERSION_BYTE, SegmentReader, UnknownFormat
 
@@ -226,7 +226,7 @@ def within(row: Row, first: int, count: int) -> int:
         shift = 0
     if count <= 0 or shift >= row.bits.bit_length():
         return 0
-    return row.bits & run_bits(shift, min(count, row.bits.bit_length()))
+    return row.bits & range_bits(shift, min(count, row.bits.bit_length()))
 
 
 def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
@@ -241,11 +241,11 @@ def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
 
 
 def numbered(row: DeadLetters, bounds: Sequence[int]) -> int:
-    """Returns the bits of the dead letters whose numbers lie in sorted runs. `bounds` has the first
-    and the end number of each run in turn."""
+    """Returns the bits of the dead letters whose numbers lie in sorted ranges. `bounds` has the
+    first and the end number of each range in turn."""
     bits = 0
     counted = row.bits | row.gaps
-    # Runs start at even indexes, so round down to one.
+    # Ranges start at even indexes, so round down to one.
     begin = bisect_right(bounds, row.first_number) // 2 * 2
     for at in range(begin, bisect_left(bounds, row.end_number), 2):
         skipped = bounds[at] - row.first_number
@@ -268,7 +268,7 @@ def below(row: Row, offset: int) -> int:
     count = offset - row.base_offset
     if count >= row.bits.bit_length():
         return row.bits
-    return row.bits & run_bits(0, count) if count > 0 else 0
+    return row.bits & range_bits(0, count) if count > 0 else 0
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster import features
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import History, Waiting, with_expiry
 from node.partition.queues.update import RecordGroup, Sorting
@@ -25,7 +25,7 @@ def sort_new_records(queue: Queue, sorting: Sorting, next_offset: int) -> None:
     for group in sorting.groups:
         assert not group.bits & grouped, f"records from {first} on are in two groups"
         grouped |= group.bits
-    assert grouped == run_bits(0, count), f"records from {first} on are in no group"
+    assert grouped == range_bits(0, count), f"records from {first} on are in no group"
     is_for_group = queue.context.machine_version >= features.CLASSIFIED_GROUPS
     live = queue.advance(count, is_for_group=is_for_group)
     if is_for_group and queue.group is not None and not _keeps_order(sorting, live):
@@ -87,7 +87,7 @@ def _keeps_order(sorting: Sorting, live: int) -> bool:
     for group in sorting.groups:
         if not (bits := group.bits & live):
             continue
-        if group.is_unwanted or group.due_at_ms or group.priority or bits & run_bits(0, end):
+        if group.is_unwanted or group.due_at_ms or group.priority or bits & range_bits(0, end):
             return False
         end = bits.bit_length()
     return True

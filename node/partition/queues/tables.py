@@ -16,7 +16,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TypeVar
 
-from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, run_bits
+from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, range_bits
 from node.partition.queues import rows
 from node.partition.queues.lease_deadlines import reduced_to
 from node.partition.queues.letter_series import INITIAL_SERIES, LetterSeries
@@ -354,7 +354,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
     def number_from(self, number: int) -> int:
         """Returns the first number from this one on that a letter has, or else `next_number`."""
         for _, row in self.rows_from(number):
-            earlier = run_bits(0, first_bit(rows.numbered(row, (number, row.end_number))))
+            earlier = range_bits(0, first_bit(rows.numbered(row, (number, row.end_number))))
             return row.first_number + ((row.bits | row.gaps) & earlier).bit_count()
         return self.next_number
 
@@ -457,7 +457,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         # The remaining letters keep their numbers. Removed ones before them raise `first_number`,
         # and those between them become gaps.
         removed = row.gaps | bits
-        removed_before = removed & run_bits(0, first_bit(rest))
-        gaps = (removed ^ removed_before) & run_bits(0, rest.bit_length())
+        removed_before = removed & range_bits(0, first_bit(rest))
+        gaps = (removed ^ removed_before) & range_bits(0, rest.bit_length())
         first_number = row.first_number + removed_before.bit_count()
         self[row_id] = replace(row, bits=rest, first_number=first_number, gaps=gaps)

@@ -7,7 +7,7 @@ arrived with the new leases. update_applier.py applies it. The fields use these 
 - A *waiting row* has an id, and holds records below the cursor that await a delivery on equal
   terms, such as a retry at the same time.
 - A *lease* has an id, and lends records to a *session*, which is a consumer known by a number.
-- A *run* is `count` consecutive records from the offset `first` on.
+- A range has `count` consecutive records from the offset `first` on.
 - To *give up* records is to make them dead letters, which the queue numbers consecutively.
 """
 
@@ -87,8 +87,8 @@ class GiveUp:
 class QueueAcks:
     """Lists the records of one queue that a transaction settles when it commits.
 
-    `acknowledged` has three numbers for each run: lease id, first, count. No count is 0, here or in
-    `given_up`. An abort is a failed attempt, and the last if it reaches `failed_attempts_max`.
+    `acknowledged` has three numbers for each range: lease id, first, count. No count is 0, here or
+    in `given_up`. An abort is a failed attempt, and the last if it reaches `failed_attempts_max`.
     """
 
     subscription_id: str
@@ -99,7 +99,7 @@ class QueueAcks:
 
 @dataclass(slots=True)
 class RecordGroup:
-    """Selects records of a run that are scheduled alike: bit i stands for the i-th record.
+    """Selects records of a range that are scheduled alike: bit i stands for the i-th record.
 
     They may be leased from wall time `due_at_ms` on, or at once if it is 0. `is_unwanted` means
     that the subscription's filter excludes them. `tenant` is the leader's number for their owner.

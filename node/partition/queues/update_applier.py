@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from cluster import features
 from node.partition.accounts.account import Cause
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.queues.columns import entries_of
 from node.partition.queues.deadline_applier import DeadlineApplier
 from node.partition.queues.lease_outcomes import (
@@ -136,7 +136,8 @@ class UpdateApplier:
         return outcome
 
     def _acknowledge_waiting(self, row_id: int, first: int, count: int) -> bool:
-        """Settles a run that waits for another delivery. Returns whether the row had all of it."""
+        """Settles a range that waits for another delivery. Returns whether the row had all of
+        it."""
         row = self._queue.waiting.get(row_id)
         if row is None or not (count and row.history.delivery_count):
             return False
@@ -179,7 +180,7 @@ class UpdateApplier:
         return outcomes
 
     def _give_up(self, give_up: GiveUp) -> SettlementOutcome:
-        """Turns a run of leased records into dead letters."""
+        """Turns a range of leased records into dead letters."""
         outcome, lease, bits = self._take_from_lease(give_up.lease_id, give_up.first, give_up.count)
         if lease is not None:
             self._requeuer.give_up(lease, bits, give_up.reason, give_up.headers)
@@ -188,7 +189,7 @@ class UpdateApplier:
     def _take_from_lease(
         self, lease_id: int, first: int, count: int
     ) -> tuple[SettlementOutcome, Lease | None, int]:
-        """Removes a run from its lease, provided that each record is either held or settled.
+        """Removes a range from its lease, provided that each record is either held or settled.
 
         Returns the outcome and, if any record was removed, the former lease and the removed bits.
         """
@@ -197,8 +198,8 @@ class UpdateApplier:
         if lease is None:
             if not count:
                 return outcome_of_ended(queue, lease_id), None, 0
-            # Even if the lease ended with an acknowledgement, this run may have been returned.
-            if queue.settled.holds_all(first, run_bits(0, count)):
+            # Even if the lease ended with an acknowledgement, this range may have been returned.
+            if queue.settled.holds_all(first, range_bits(0, count)):
                 return _ALREADY_SETTLED, None, 0
             return outcome_of_lost(queue, lease_id), None, 0
         bits = lease.bits
@@ -207,7 +208,7 @@ class UpdateApplier:
             if bits.bit_count() != count:
                 shift = lease.base_offset - first
                 held = bits << shift if shift >= 0 else bits >> -shift  # relative to `first`
-                not_held = run_bits(0, count) ^ held
+                not_held = range_bits(0, count) ^ held
                 if not queue.settled.holds_all(first, not_held):
                     return outcome_of_missing(lease, [(first, count)]), None, 0
                 if not bits:

@@ -28,7 +28,7 @@ from itertools import compress, pairwise, starmap
 from operator import lt
 from typing import NamedTuple
 
-from node.partition.offset_bits import bits_at, offsets_of, run_bits
+from node.partition.offset_bits import bits_at, offsets_of, range_bits
 from node.partition.redis_streams.ids import SEQUENCE_MAX
 from node.partition.state import VERSION_BYTE, SegmentReader
 
@@ -179,7 +179,7 @@ class Chunk:
         for column, values in zip(self._columns, columns, strict=True):
             column[first:end] = array(column.typecode, values) * (len(offsets) // len(values))
         # The new rows have replaced any removed ones within their span.
-        others = ~run_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
+        others = ~range_bits(offsets[0] - self.base, offsets[-1] + 1 - offsets[0])
         planes = self._planes + [0] * (consumers[0].bit_length() - len(self._planes))
         self._planes = [
             plane | bits if consumers[0] >> n & 1 else plane & others
@@ -301,15 +301,15 @@ class Chunk:
 def bitmap(base: int, offsets: Sequence[int]) -> int:
     """Returns the bits of some sorted offsets of one chunk."""
     if offsets[-1] - offsets[0] < len(offsets):
-        return run_bits(offsets[0] - base, len(offsets))
+        return range_bits(offsets[0] - base, len(offsets))
     return bits_at([offset - base for offset in offsets], CHUNK_OFFSETS)
 
 
-def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Yields the chunk numbers and bits of (first, count) runs. It joins rising neighbours."""
+def by_chunk(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yields the chunk numbers and bits of (first, count) ranges. It joins rising neighbours."""
     key = 0
     bits = 0
-    for first, count in runs:
+    for first, count in ranges:
         while count > 0:
             number, delta = divmod(first, CHUNK_OFFSETS)
             if bits and (number != key or bits >> delta):
@@ -317,7 +317,7 @@ def by_chunk(runs: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
                 bits = 0
             taken = min(count, CHUNK_OFFSETS - delta)
             key = number
-            bits = bits | run_bits(delta, taken)
+            bits = bits | range_bits(delta, taken)
             first = first + taken
             count = count - taken
     if bits:

@@ -16,14 +16,14 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 
 from cluster import features
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.queues.rows import within
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending
 from node.partition.redis_groups.context import StepContext, delivered_again
 from node.partition.redis_groups.counters import StreamCounts
 from node.partition.redis_groups.group import PENDING_MAX, idle_stamp_max
 from node.partition.redis_groups.ids import add_entry, add_ids, id_of
-from node.partition.redis_streams.ids import unpack_runs
+from node.partition.redis_streams.ids import unpack_ranges
 from node.v1 import pending_pb2 as pb
 from node.v1.entries_pb2 import EntryResult
 
@@ -54,7 +54,7 @@ class NewEntries:
         latest = machine.entries.writers.get(ahead.writer)
         ids: Sequence[int] = ()
         if latest is not None and latest.entry_index == ahead.entry_index:
-            ids = unpack_runs(EntryResult.FromString(latest.result).id_runs)
+            ids = unpack_ranges(EntryResult.FromString(latest.result).id_runs)
         end = ahead.first_offset + len(ids)
         is_exact = bool(ids) and end == machine.entries.added_end <= machine.stable_offset
         if not is_exact or ids[0] <= (self._context.group.last_id or 0):
@@ -159,7 +159,7 @@ class NewEntries:
             seq = self._fresh_seq[first:end]
             span = offsets[-1] + 1 - base
             bits = queue.advance(span, is_for_group=True)
-            if len(offsets) == span and bits == run_bits(0, span):
+            if len(offsets) == span and bits == range_bits(0, span):
                 unused = 0
             else:  # Some were deleted or cancelled.
                 kept = [at for at, offset in enumerate(offsets) if (bits >> (offset - base)) & 1]

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from node.partition.accounts.account import Cause
 from node.partition.accounts.removals import removing
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 from node.partition.redis_streams.ids import SEQUENCE_MAX
@@ -29,7 +29,7 @@ def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
     """Returns which of `count` offsets from `base` on some queue has not read or acknowledged."""
     bits = 0
     for queue in queues:
-        bits |= queue.needed(base, run_bits(0, count))
+        bits |= queue.needed(base, range_bits(0, count))
         # An entry that holds its record is among the needed ones.
         if queue.group is not None and queue.group.pending.held < queue.group.pending.count:
             bits |= queue.group.pending.bits(base, count)

@@ -18,7 +18,7 @@ from node.partition.redis_groups.group import PENDING_LEASE_ID
 def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, int] | None:
     """Returns the first offset that is not pending or belongs to another transaction, as a range
     like that of `prepared_acks.first_lost`. Returns None if all can be staged."""
-    for chunk_key, bits in _runs(acks):
+    for chunk_key, bits in _ranges(acks):
         free = 0 if queue.group is None else queue.group.pending.unstaged(chunk_key, transaction)
         if lost := bits & ~free:
             offset = chunk_key * CHUNK_OFFSETS + first_bit(lost)
@@ -28,7 +28,7 @@ def first_lost(queue: Queue, transaction: int, acks: QueueAcks) -> tuple[int, in
 
 def prepare(queue: Queue, transaction: int, acks: QueueAcks) -> None:
     if queue.group is not None:
-        for chunk_key, bits in _runs(acks):
+        for chunk_key, bits in _ranges(acks):
             queue.group.pending.stage(transaction, chunk_key, bits)
         queue.has_changed = True
 
@@ -44,8 +44,8 @@ def end(queue: Queue, transaction: int, *, is_committed: bool) -> None:
         queue.count_acknowledged(entries, held - pending.held)
 
 
-def _runs(acks: QueueAcks) -> Iterator[tuple[int, int]]:
+def _ranges(acks: QueueAcks) -> Iterator[tuple[int, int]]:
     """Yields the key and the bits of each chunk of pending entries that `acks` names."""
     numbers = iter(acks.acknowledged)
-    runs = zip(numbers, numbers, numbers, strict=True)
-    return by_chunk((first, count) for lease, first, count in runs if lease == PENDING_LEASE_ID)
+    ranges = zip(numbers, numbers, numbers, strict=True)
+    return by_chunk((first, count) for lease, first, count in ranges if lease == PENDING_LEASE_ID)

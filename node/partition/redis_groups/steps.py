@@ -17,7 +17,7 @@ from node.partition.accounts.account import Cause
 from node.partition.accounts.balance import start_queue_account
 from node.partition.accounts.removals import QueueRemoval, removing
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import range_bits
 from node.partition.partition import Partition
 from node.partition.redis_groups import claims, references
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS
@@ -128,10 +128,10 @@ def move_group(context: StepContext, step: pb.GroupStep) -> int:
         held = chunk.bits & machine.stored_bits(base, count)
         pending.set_held(chunk, chunk.held | held)
         if rebuilt_end < base:
-            queue.settled.add_run(rebuilt_end, base)
-        queue.settled.add(base, run_bits(0, count) ^ held)
+            queue.settled.add_range(rebuilt_end, base)
+        queue.settled.add(base, range_bits(0, count) ^ held)
         rebuilt_end = base + count
-    queue.settled.add_run(rebuilt_end, position)
+    queue.settled.add_range(rebuilt_end, position)
     _set_counters(context.group, step)
     return max(0, passed - pending.held)
 

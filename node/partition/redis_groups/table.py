@@ -25,7 +25,7 @@ from functools import partial
 from itertools import compress, pairwise
 from operator import itemgetter
 
-from node.partition.offset_bits import SettledOffsets, offsets_of, run_bits
+from node.partition.offset_bits import SettledOffsets, offsets_of, range_bits
 from node.partition.redis_groups.chunk import CHUNK_OFFSETS, Chunk, Pending, bitmap
 from node.partition.redis_streams.ids import ID_MAX
 from node.partition.state import FrozenSegment
@@ -77,13 +77,13 @@ class PendingTable:
     @property
     def by_consumer(self) -> dict[int, int]:
         """Completes the deferred counting. A caller that can pause runs `update_counts` first."""
-        self._run_deferred(len(self._deferred))
+        self._range_deferred(len(self._deferred))
         return self._by_consumer
 
     def update_counts(self) -> Generator[int, None, None]:
         """Runs the deferred counting in steps, and yields their estimated microseconds."""
         while self._deferred:
-            self._run_deferred(_COUNTED_CHUNKS_MAX)
+            self._range_deferred(_COUNTED_CHUNKS_MAX)
             yield 2_000
 
     def get(self, entry_id: int) -> Pending | None:
@@ -134,11 +134,11 @@ class PendingTable:
         chunks = self.chunks(base, base + count)
         shift = base % CHUNK_OFFSETS
         bits = sum(chunk.bits << (chunk.base - base + shift) for chunk in chunks)
-        return bits >> shift & run_bits(0, count)
+        return bits >> shift & range_bits(0, count)
 
-    def runs(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
-        """Yields the chunk and the bits of each run of neighbours among the ids, and None for an id
-        that is not pending. The caller may remove a run before it takes the next."""
+    def ranges(self, ms: Sequence[int], seq: Sequence[int]) -> Iterator[tuple[Chunk, int] | None]:
+        """Yields the chunk and the bits of each range of neighbours among the ids, and None for an
+        id that is not pending. The caller may remove a range before it takes the next."""
         all_ms = array("Q", ms[:])
         all_seq = array("Q", seq[:])
         done = 0
@@ -148,7 +148,7 @@ class PendingTable:
                 yield None
                 continue
             chunk, row = location
-            # Ids usually come in the order of the rows, so the longest run is tried first.
+            # Ids usually come in the order of the rows, so the longest range is tried first.
             count = min(len(all_ms) - done, len(chunk.offsets) - row)
             while count > 1 and (
                 chunk.seq[row : row + count] != all_seq[done : done + count]
@@ -217,7 +217,9 @@ class PendingTable:
 
     def remove_ids(self, ms: Sequence[int], seq: Sequence[int]) -> int:
         """Removes those of the entries that are pending, and returns their number."""
-        return sum(self._remove(*run) for run in self.runs(ms, seq) if run)
+        return sum(
+            self._remove(*offset_range) for offset_range in self.ranges(ms, seq) if offset_range
+        )
 
     def remove_range(self, first: int, end: int) -> int:
         """Removes the entries with first <= offset < end, and returns their number."""
@@ -239,7 +241,7 @@ class PendingTable:
         chunks = self.chunks() if self._deferred or consumer in self._by_consumer else ()
         for counts in (self._by_consumer, *(acks.by_consumer for acks in self.staged.values())):
             self._deferred.append(partial(counts.pop, consumer, 0))  # Numbers are never reused.
-            self._run_deferred()
+            self._range_deferred()
         return sum(self._clear(chunk, chunk.owned_by(consumer)) for chunk in chunks)
 
     def let_go(self, first: int, end: int) -> None:
@@ -269,7 +271,7 @@ class PendingTable:
         if (chunk := self._chunks.get(key)) is None:
             chunk = self._chunks[key] = Chunk(key * CHUNK_OFFSETS)
             insort(self._keys, key)
-            self._run_deferred()
+            self._range_deferred()
         if row := bisect_left(chunk.offsets, offset):
             self._has_rising_ids &= chunk.id_at(row - 1) < entry_id
         elif index := bisect_left(self._keys, key):
@@ -323,7 +325,7 @@ class PendingTable:
             else:
                 _add_counts(counts, chunk.owners(own), sign)
 
-    def _run_deferred(self, count: int = 2) -> None:
+    def _range_deferred(self, count: int = 2) -> None:
         """Applies the oldest deferred changes. Every operation that can lead to one applies two,
         so that the queue stays bounded."""
         for _ in range(min(count, len(self._deferred))):
@@ -369,7 +371,7 @@ class PendingTable:
             self._deferred.append(
                 partial(_add_counts, self._by_consumer, acks.by_consumer.items(), -1)
             )
-            self._run_deferred()
+            self._range_deferred()
         return count
 
     # --- checkpoints -----------------------------------------------------------------------------

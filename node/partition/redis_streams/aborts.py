@@ -35,12 +35,12 @@ class OtherTransactions:
     @cached_property
     def _ranges(self) -> list[tuple[int, int, int]]:
         writing = self._machine.transactions.writing
-        return sorted(run for key in writing if key != self._own for run in writing[key].ranges())
+        return sorted(span for key in writing if key != self._own for span in writing[key].ranges())
 
 
 def _is_within(ranges: Sequence[tuple[int, int, int]], offset: int) -> bool:
     """Returns whether the offset is in one of the sorted (first, end, bytes) ranges."""
-    index = bisect_right(ranges, offset, key=lambda run: run[0])
+    index = bisect_right(ranges, offset, key=lambda span: span[0])
     if index == 0:
         return False
     _, end, _ = ranges[index - 1]

@@ -45,7 +45,7 @@ from node.partition.redis_streams.ids import (
     RefPolicy,
     automatic_id,
     pack_id,
-    pack_runs,
+    pack_ranges,
     unpack_id,
     unpack_ids,
 )
@@ -90,7 +90,7 @@ def add_entries(machine: Partition, append: Append, store: Callable[[Append], Ou
     outcomes = numbering.outcomes
     if AddOutcome.UNDECIDED in outcomes and not change.add.reports_undecided:
         return UNDECIDED, ()
-    result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
+    result = pb.EntryResult(id_runs=pack_ranges(ids), outcomes=outcomes)
     effects: tuple[Effect, ...] = ()
     if ids:
         reply, effects = store(replace(append, record_count=len(ids)) if outcomes else append)

@@ -1,6 +1,6 @@
 """Defines entry ids and their stored forms. The values of the enumerations are stored as well.
 
-An id is the integer `milliseconds << 64 | sequence`. A run is a range of consecutive ids.
+An id is the integer `milliseconds << 64 | sequence`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ ID_MAX = (1 << 128) - 1
 ID_BYTES = 16
 BLOCK_OFFSETS = 100  # An approximate trim removes whole blocks, as Redis removes whole nodes.
 
-_RUN = struct.Struct(">QQI")  # the milliseconds and the sequence of the first id, and the count
-RUN_BYTES = _RUN.size
+_RANGE = struct.Struct(">QQI")  # the milliseconds and the sequence of the first id, and the count
+RANGE_BYTES = _RANGE.size
 
 
 class IdMode(IntEnum):
@@ -66,39 +66,45 @@ def unpack_ids(data: bytes) -> list[int]:
     return [int.from_bytes(data[at : at + ID_BYTES]) for at in range(0, len(data), ID_BYTES)]
 
 
-def pack_run(first: int, count: int) -> bytes:
-    return _RUN.pack(first >> 64, first & SEQUENCE_MAX, count)
+def pack_range(first: int, count: int) -> bytes:
+    return _RANGE.pack(first >> 64, first & SEQUENCE_MAX, count)
 
 
-def pack_runs(ids: Iterable[int]) -> bytes:
+def pack_ranges(ids: Iterable[int]) -> bytes:
     if isinstance(ids, range) and ids.step == 1:
-        return pack_run(ids.start, len(ids)) if ids else b""
+        return pack_range(ids.start, len(ids)) if ids else b""
     packed = []
     first = 0
     end = 0
     for entry_id in ids:
         if entry_id != end:
             if end > first:
-                packed.append(pack_run(first, end - first))
+                packed.append(pack_range(first, end - first))
             first = entry_id
         end = entry_id + 1
     if end > first:
-        packed.append(pack_run(first, end - first))
+        packed.append(pack_range(first, end - first))
     return b"".join(packed)
 
 
-def unpack_runs(data: bytes) -> Sequence[int]:
-    runs = [range(first := ms << 64 | n, first + count) for ms, n, count in _RUN.iter_unpack(data)]
-    return runs[0] if len(runs) == 1 else [entry_id for run in runs for entry_id in run]
+def unpack_ranges(data: bytes) -> Sequence[int]:
+    ranges = [
+        range(first := ms << 64 | n, first + count) for ms, n, count in _RANGE.iter_unpack(data)
+    ]
+    return (
+        ranges[0]
+        if len(ranges) == 1
+        else [entry_id for id_range in ranges for entry_id in id_range]
+    )
 
 
-class PackedRuns:
-    """A read-only sequence of the ids in packed runs, which unpacks only those that are read."""
+class PackedRanges:
+    """A read-only sequence of the ids in packed ranges, which unpacks only those that are read."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        # The count is the last 32-bit word of each run, in big-endian order.
-        counts = array("I", data)[_RUN.size // 4 - 1 :: _RUN.size // 4]
+        # The count is the last 32-bit word of each range, in big-endian order.
+        counts = array("I", data)[_RANGE.size // 4 - 1 :: _RANGE.size // 4]
         counts.byteswap()
         self._starts = list(accumulate(counts, initial=0))
 
@@ -106,12 +112,12 @@ class PackedRuns:
         return self._starts[-1]
 
     def __iter__(self) -> Iterator[int]:
-        return iter(unpack_runs(self._data))
+        return iter(unpack_ranges(self._data))
 
     def __getitem__(self, index: int) -> int:
-        run = bisect_right(self._starts, index) - 1
-        ms, sequence, _ = _RUN.unpack_from(self._data, run * RUN_BYTES)
-        return int(ms << 64 | sequence) + index - self._starts[run]
+        range_index = bisect_right(self._starts, index) - 1
+        ms, sequence, _ = _RANGE.unpack_from(self._data, range_index * RANGE_BYTES)
+        return int(ms << 64 | sequence) + index - self._starts[range_index]
 
 
 def automatic_id(last_id: int, now_ms: int) -> int:

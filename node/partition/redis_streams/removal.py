@@ -21,7 +21,7 @@ from node.partition.accounts.account import Cause
 from node.partition.accounts.removals import Deletion
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
-from node.partition.offset_bits import SettledOffsets, lowest, runs
+from node.partition.offset_bits import SettledOffsets, inclusive_ranges, lowest
 from node.partition.partition import Partition
 from node.partition.redis_groups import references
 from node.partition.redis_streams.ids import BLOCK_OFFSETS, DeleteOutcome, RefPolicy, unpack_id
@@ -108,7 +108,7 @@ def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Ra
         stored = machine.stored_bits(at, count)
         spared = stored & references.referenced_bits(machine.queues, at, count)
         if bits := lowest(stored ^ spared, count_max):
-            ranges += ((first, last + 1) for first, last in runs(at, bits))
+            ranges += ((first, last + 1) for first, last in inclusive_ranges(at, bits))
         count_max -= bits.bit_count()
         if spared:
             spared_chunks += 1
@@ -128,7 +128,7 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
     effects: tuple[Effect, ...] = ()
     if prefix_end > machine.live_offset(0):
         _, effects = trimming.trim(machine, Trim(UNSTAMPED, prefix_end, is_purge=True), cause)
-    deleted = list(removable_runs(machine, ranges))  # These lie beyond the trimmed prefix.
+    deleted = list(removable_ranges(machine, ranges))  # These lie beyond the trimmed prefix.
     if not deleted:
         return effects
     _, deleted_end = deleted[-1]
@@ -136,21 +136,21 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
     # The index has the exact sizes, but the machine cannot read it.
     record_bytes = machine.stored_bytes_ever // machine.next_offset
     for first, end in deleted:
-        machine.compacted.add_run(first, end, record_bytes * (end - first))
+        machine.compacted.add_range(first, end, record_bytes * (end - first))
     for queue in machine.queues:
         queue.remove_deleted(deleted)
     deletion.count(cause, deleted)
     return (*effects, EntriesDeleted())
 
 
-def removable_runs(machine: Partition, ranges: Sequence[Range]) -> Iterator[Range]:
-    """Yields the runs of stored records in the ranges, except dead letters that are in transit."""
+def removable_ranges(machine: Partition, ranges: Sequence[Range]) -> Iterator[Range]:
+    """Yields the parts of the ranges that are stored, except dead letters that are in transit."""
     in_transit = _offsets_in_transit(machine)
     for first, end in ranges:
         while (first := machine.live_offset(first)) < end:
             stop = min(end, first + _STEP_OFFSETS)
             bits = in_transit.unsettled(first, machine.stored_bits(first, stop - first))
-            yield from ((start, last + 1) for start, last in runs(first, bits))
+            yield from ((start, last + 1) for start, last in inclusive_ranges(first, bits))
             first = stop
 
 
@@ -227,8 +227,8 @@ class Trimmer:
     def _drop_references(self, end: int) -> None:
         """Removes the trimmed entries from the pending lists. Those that were deleted earlier stay
         pending, as they do in Redis."""
-        runs = list(removable_runs(self._machine, [(self._trim_point, end)]))
-        references.drop_references(self._machine, runs, self._cause)
+        ranges = list(removable_ranges(self._machine, [(self._trim_point, end)]))
+        references.drop_references(self._machine, ranges, self._cause)
 
     def _flush(self) -> None:
         """Removes the prefix that the merged trims have selected."""

@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from node.partition.redis_streams.expiry import EXPIRY_NAME, Expiry
-from node.partition.redis_streams.ids import ID_BYTES, pack_id, pack_run, unpack_id
+from node.partition.redis_streams.ids import ID_BYTES, pack_id, pack_range, unpack_id
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 from node.partition.time_corrections import TimeCorrections
 from node.partition.transactions import Key
@@ -78,9 +78,9 @@ class EntryTable:
         return stored_time_ms << 64 | offset
 
     def take_next(self, count: int) -> bytes:
-        """Returns the run of ids that directly follows the last one."""
+        """Returns the range of ids that directly follows the last one."""
         self.last_id += count
-        return pack_run(self.last_id - count + 1, count)
+        return pack_range(self.last_id - count + 1, count)
 
     @property
     def decided_id(self) -> int:

@@ -27,14 +27,15 @@ class ConfirmSequence:
         # This takes the method, the number, `multiple` and the frame's end.
         self._frame = partial(_CONFIRM.pack, METHOD_FRAME, channel, _PAYLOAD_BYTES, BASIC_CLASS)
         self._confirmed_through = 0
-        # This maps the number before each run that was confirmed early to the run's last number.
+        # This maps the number before each range that was confirmed early to the range's last
+        # number.
         self._ahead: dict[int, int] = {}
 
     def frames(self, first: int, is_stored: Sequence[bool | None]) -> bytes:
         """Confirms the consecutive messages from the number `first` on, except those with None."""
         parts = []
-        for is_ack, run in groupby(is_stored):
-            last = first + len(list(run)) - 1
+        for is_ack, alike in groupby(is_stored):
+            last = first + len(list(alike)) - 1
             method = _ACK if is_ack else _NACK
             if is_ack is None:
                 pass  # The gap keeps a later `multiple` from covering these.

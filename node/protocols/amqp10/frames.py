@@ -217,14 +217,14 @@ def transfer_frame(
 def dispositions(
     role: bool, deliveries: Iterable[int], is_settled: bool, state: p.DeliveryState
 ) -> Iterator[bytes]:
-    """Yields a frame body for each run of consecutive ids."""
+    """Yields a frame body for each range of consecutive ids."""
     encoded = _ACCEPTED if state is p.ACCEPTED else state.encode()
-    for first, last in _runs(deliveries):
+    for first, last in _ranges(deliveries):
         head = _DISPOSITION.pack(_FALSE - role, b"\x70", first, b"\x70", last, _FALSE - is_settled)
         yield _performative(p.Disposition.CODE, 5, head + encoded)
 
 
-def _runs(numbers: Iterable[int]) -> Iterator[tuple[int, int]]:
+def _ranges(numbers: Iterable[int]) -> Iterator[tuple[int, int]]:
     first: int | None = None
     last = 0
     for number in numbers:

@@ -98,8 +98,8 @@ class Session:
         self._early_flows: dict[AnyLink, p.Flow] = {}  # the latest for each of them
         self._handle_max = begin.handle_max
         self._ack_watch = AckWatch(self.ledger, _time_out)
-        # Clients send a disposition for each message, so a run of equal ones is applied at once.
-        # This has the run's first tag, its last tag, and the fields that its frames share.
+        # Clients send a disposition for each message, so a range of equal ones is applied at once.
+        # This has the range's first tag, its last tag, and the fields that its frames share.
         self._pending_range: tuple[int, int, p.Disposition] | None = None
         self._ending: asyncio.Task[None] | None = None
         reply = p.Begin(
@@ -248,9 +248,9 @@ class Session:
         """Takes a receiver's disposition. `apply_dispositions` must precede any other event."""
         span = (last - first) & p.UINT_MAX  # 0 for a single delivery
         if self._pending_range is not None:
-            first_tag, last_tag, run_rest = self._pending_range
+            first_tag, last_tag, range_rest = self._pending_range
             # Equal fields are one cached object, and a delivery's tag is the next one's id.
-            is_next = rest is run_rest and first == last_tag & p.UINT_MAX
+            is_next = rest is range_rest and first == last_tag & p.UINT_MAX
             new_last_tag = last_tag + 1 + span
             if is_next and new_last_tag - first_tag < SETTLED_PER_TURN:
                 self._pending_range = first_tag, new_last_tag, rest

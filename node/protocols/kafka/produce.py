@@ -24,7 +24,7 @@ from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder, RecordBounds
+from node.protocols.kafka.batches.batch_decoder import CHUNK_BYTES, KafkaBatchDecoder, RecordBounds
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     TRANSACTIONAL,
@@ -183,7 +183,7 @@ class KafkaProduce(KafkaModule):
                         await self._queue(call, pending, data, header)
                 except (KafkaRefused, RequestRefused) as refused:
                     pending.fail(refused)
-                await self._yield_after(RUN_BYTES // _STEP_PARTITIONS)
+                await self._yield_after(CHUNK_BYTES // _STEP_PARTITIONS)
         for producer, waiting in held.items():
             await self._queue_transactional(call, request.transactional_id, producer, waiting)
         return topics
@@ -213,7 +213,7 @@ class KafkaProduce(KafkaModule):
                 await self._queue(call, pending, data, header)
             except (KafkaRefused, RequestRefused) as refused:
                 pending.fail(refused)
-            await self._yield_after(RUN_BYTES // _STEP_PARTITIONS)
+            await self._yield_after(CHUNK_BYTES // _STEP_PARTITIONS)
 
     async def _admit(
         self, call: KafkaCall, pending: _PendingBatch, data: bytes
@@ -289,7 +289,7 @@ class KafkaProduce(KafkaModule):
 
     async def _yield_after(self, size: int) -> None:
         self._unyielded_bytes += size
-        if self._unyielded_bytes >= RUN_BYTES // 2:
+        if self._unyielded_bytes >= CHUNK_BYTES // 2:
             self._unyielded_bytes = 0
             await asyncio.sleep(0)
 
@@ -351,7 +351,7 @@ class KafkaProduce(KafkaModule):
                 if len(faults) == count_max:
                     break
                 await self._yield_after(_EXAMINED_BYTE_COST * size + _EXAMINED_RECORD_BYTES)
-        await self._yield_after(RUN_BYTES)
+        await self._yield_after(CHUNK_BYTES)
         return faults
 
     async def _resend(

@@ -105,7 +105,7 @@ class KafkaRoute:
     """Assigns a range of versions of one API to a handler.
 
     As in Kafka, a request starts only when the earlier ones of its connection have been answered.
-    The exception is a run of requests whose routes have `overlaps`, which start in order.
+    The exception is a sequence of requests whose routes have `overlaps`, which start in order.
     """
 
     request: Any  # This is the kafka-python request class.

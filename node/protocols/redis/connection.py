@@ -4,7 +4,7 @@ Replies leave in the order of the commands. Consecutive XADDs or PUBLISHes run t
 consecutive XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it
 sees their effects. A reply also follows the Pub/Sub messages that arrived before its command.
 
-A "run" is a series of plain XADDs for one key, which share one future. An "exclusive" command keeps
+Consecutive plain XADDs for one key form a batch with one future. An "exclusive" command keeps
 all later commands from starting.
 """
 
@@ -27,12 +27,12 @@ from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis import pubsub, transactions
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.entry_adding import (
-    RunReplies,
+    BatchReplies,
     add_again,
     has_missed_stream,
     must_follow_replies,
     queue_xadd,
-    start_run,
+    start_batch,
     start_xadd,
 )
 from node.protocols.redis.entry_ids import parse_id
@@ -55,7 +55,7 @@ LISTED_SUBSCRIPTIONS_MAX = 1_000
 _OTHERS_IN_FLIGHT_MAX = 256
 _OVERLAPPING_IDS_MAX = 4_096
 _COMMANDS_PER_TURN = 1_024
-_SINGLE_WEIGHT = 3  # the share of a turn that a command takes, where an XADD in a run takes 1
+_SINGLE_WEIGHT = 3  # the share of a turn that a command takes, where an XADD in a batch takes 1
 _READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
 _JOINED_BYTES_MAX = 4 << 20
 _FIRST_ID_AT = {"xack": 3, "xdel": 2}  # the index of the first entry id in a request
@@ -82,7 +82,7 @@ class RedisConnection(ClientConnection):
         self._running: Command | None = None  # All of `_replies` belong to this command.
         self._is_exclusive = False  # No other command may start.
         self._running_ids: set[tuple[bytes, int]] = set()  # (key, id) of running XACKs or XDELs
-        self._further_adds = 0  # XADDs in flight beyond the first of each run
+        self._further_adds = 0  # XADDs in flight beyond the first of each batch
         # The XADD requests of each pending reply, to be repeated if their stream has expired.
         self._adds: dict[asyncio.Future[Reply], list[list[bytes]]] = {}
         self._has_eof = False
@@ -204,7 +204,7 @@ class RedisConnection(ClientConnection):
                 if self._commands.waiting_bytes > LARGE_BODY_BYTES:
                     self.intake.expect(COMMAND_BYTES_MAX, is_known=False)
                 return False
-            if len(ready) > 1 and (count := self._start_run()):
+            if len(ready) > 1 and (count := self._start_batch()):
                 started += count
             else:
                 request = ready.popleft()
@@ -236,17 +236,17 @@ class RedisConnection(ClientConnection):
             and bool(self.session.writers)
         )
 
-    def _start_run(self) -> int:
+    def _start_batch(self) -> int:
         """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
         ready = self._commands.ready
         if not self._continues_xadds(ready[0]):
             return 0
         if len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX:
             return 0
-        run = start_run(self.session, ready)
-        if run is None:
+        batch = start_batch(self.session, ready)
+        if batch is None:
             return 0
-        count, future = run
+        count, future = batch
         self._adds[future] = [ready.popleft() for _ in range(count)]
         self.session.last_command = "xadd"
         self._further_adds += count - 1
@@ -327,7 +327,7 @@ class RedisConnection(ClientConnection):
             return await add_again(self.session, requests)
         except Exception as failure:
             error = as_reply(failure)
-            return RunReplies([error] * len(requests)) if len(requests) > 1 else error
+            return BatchReplies([error] * len(requests)) if len(requests) > 1 else error
 
     async def _queue_xadd(self, request: list[bytes], *, overlaps: bool) -> Reply:
         try:
@@ -439,7 +439,7 @@ class RedisConnection(ClientConnection):
                 self._cancel_running()
             elif adds and has_missed_stream(future.result()) and not self.server.is_stopping:
                 replies.appendleft(self.server.tasks.start(self._add_again(adds), name="command"))
-            elif type(reply := future.result()) is RunReplies:
+            elif type(reply := future.result()) is BatchReplies:
                 finished += reply
                 self._further_adds -= len(reply) - 1
             elif reply is not _NO_REPLY:

@@ -2,7 +2,7 @@
 
 There are three paths. `queue_xadd` checks rights, creates a missing stream, and caches an
 `EntryWriter` in the session. While that is valid, `start_xadd` queues an entry without a task, and
-`start_run` queues a run of pipelined XADDs for one key at once.
+`start_batch` queues a batch of pipelined XADDs for one key at once.
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ _FAILURES = {
 }
 
 
-class RunReplies(list[Reply]):
-    """Holds one reply for each command of a run."""
+class BatchReplies(list[Reply]):
+    """Holds one reply for each command of a batch."""
 
 
-def start_run(
+def start_batch(
     session: Session, requests: Sequence[list[bytes]]
 ) -> tuple[int, asyncio.Future[Reply]] | None:
     """Queues the leading `XADD key * field value ...` requests for one key as one batch.
 
-    Returns their number and a future for RunReplies, or None if they need `start_xadd`.
+    Returns their number and a future for BatchReplies, or None if they need `start_xadd`.
     """
     head = requests[0][:3]  # XADD, the key and the id
     writer = session.writers.get(head[1]) if head[2:] == [b"*"] else None
-    if writer is None or not writer.takes_runs:
+    if writer is None or not writer.takes_batches:
         return None
     entries = []
     for request in requests:
@@ -71,7 +71,7 @@ def start_run(
         entries.append(request[3:])
     if len(entries) < 2:
         return None
-    future = writer.offer_run(records_of(entries), _run_replies)
+    future = writer.offer_batch(records_of(entries), _batch_replies)
     return None if future is None else (len(entries), future)
 
 
@@ -114,8 +114,8 @@ async def queue_xadd(
 
 
 def has_missed_stream(reply: Reply) -> bool:
-    """Returns whether an XADD, or a run of them, had no effect because its stream was deleted."""
-    first = reply[0] if type(reply) is RunReplies else reply
+    """Returns whether an XADD, or a batch of them, had no effect because its stream was deleted."""
+    first = reply[0] if type(reply) is BatchReplies else reply
     return isinstance(first, RequestRefused) and is_missing(first)
 
 
@@ -130,7 +130,7 @@ async def add_again(session: Session, requests: Sequence[list[bytes]]) -> Reply:
         return None
     futures = [opened.writer.queue(entry, _only_reply) for entry in opened.entries]
     replies = [await future for future in futures]
-    return RunReplies(replies) if len(replies) > 1 else replies[0]
+    return BatchReplies(replies) if len(replies) > 1 else replies[0]
 
 
 async def xadd(session: Session, args: Sequence[bytes]) -> Reply:
@@ -229,8 +229,8 @@ def _completed(xadds: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:
     return entries
 
 
-def _run_replies(outcomes: Outcomes) -> Reply:
-    return RunReplies(format_ids(outcomes) if type(outcomes) is range else map(_reply, outcomes))
+def _batch_replies(outcomes: Outcomes) -> Reply:
+    return BatchReplies(format_ids(outcomes) if type(outcomes) is range else map(_reply, outcomes))
 
 
 def _only_reply(outcomes: Outcomes) -> Reply:

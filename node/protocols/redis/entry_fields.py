@@ -13,7 +13,7 @@ written `protocol_data`, so a record that contradicts it is read as if it had no
 
 Small entries are converted by `record_of` and `fields_of`, or in bulk by `records_of` and
 `uniform_fields`. For large ones, `fitting_record` and `converted_fields` work in steps and yield
-the estimated cost of each in microseconds. A "run" is the list of fields that one step produces.
+the estimated cost of each in microseconds. Each step produces one chunk of the fields.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ _parse_json = json.JSONDecoder().decode
 # A record may lack a field or repeat it, so these empty ones show where each record ends.
 _RECORD_END = MergedEntries(value=[b""], protocol_data=[b""]).SerializeToString()
 # Limits of one step.
-_RUN_FIELDS = 1_024
+_CHUNK_FIELDS = 1_024
 # Escaping can make JSON six times as large as its fields. Above this size it may only triple them,
 # because native readers take records of up to 3.5 MiB by default.
 ESCAPED_BYTES_MAX = 3 << 20
-_RUN_BYTES = 16 << 10
+_CHUNK_BYTES = 16 << 10
 _TEXT_BYTES = 512 << 10  # checked for being UTF-8
 _ESCAPE_BYTES = len(b"\\u0000")
 
@@ -85,8 +85,8 @@ def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
         if is_name and field == b"key" and key is None:
             key = fields[index + 1]
         body += b'"'
-        for at in range(0, len(field), _RUN_BYTES):
-            piece = field[at : at + _RUN_BYTES]
+        for at in range(0, len(field), _CHUNK_BYTES):
+            piece = field[at : at + _CHUNK_BYTES]
             body += _escaped(piece)
             if len(body) > bytes_max:
                 return (yield from _laid_out(fields))
@@ -132,7 +132,7 @@ def fields_of(data: bytes) -> list[bytes]:
         fields = body.split(b'"')[1::2]  # Without escapes, every other piece is a string.
         return fields if fields and not len(fields) % 2 else _plain_fields(record)
     try:
-        return list(chain.from_iterable(_field_runs(record)))
+        return list(chain.from_iterable(_field_chunks(record)))
     except _Contradiction:
         return _plain_fields(record)
 
@@ -161,27 +161,27 @@ def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
 
 
 def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[list[T]]:
-    """Applies `convert` to each run of a record's fields, so as never to hold all fields."""
+    """Applies `convert` to each chunk of a record's fields, so as never to hold all fields."""
     record = pb.Record.FromString(data)
     converted = []
     try:
-        for run in _field_runs(record):
-            converted.append(convert(run))
-            yield 100 + len(run) // 2
+        for chunk in _field_chunks(record):
+            converted.append(convert(chunk))
+            yield 100 + len(chunk) // 2
     except _Contradiction:
         converted = [convert(_plain_fields(record))]
         yield len(record.headers)
     return converted
 
 
-def _field_runs(record: pb.Record) -> Iterator[list[bytes]]:
-    """Raises _Contradiction, possibly after some runs."""
+def _field_chunks(record: pb.Record) -> Iterator[list[bytes]]:
+    """Raises _Contradiction, possibly after some chunks."""
     form = record.protocol_data
     headers = iter(record.headers)
     if form == _JSON:
-        yield from _json_runs(record.value)
+        yield from _json_chunks(record.value)
     elif form.startswith(_LAYOUT) and form != _LAYOUT:
-        yield from _layout_runs(record, form, headers)
+        yield from _layout_chunks(record, form, headers)
     else:
         raise _Contradiction
     yield _header_fields(headers)
@@ -229,13 +229,13 @@ def _template(count: int) -> bytes:
     return b"{" + b'"%b":"%b",' * (count // 2 - 1) + b'"%b":"%b"}'
 
 
-def _json_runs(body: bytes) -> Iterator[list[bytes]]:
+def _json_chunks(body: bytes) -> Iterator[list[bytes]]:
     """Yields the strings of a JSON text. A parser for any JSON could not be interrupted."""
     at = 0
     count = 0
     begun: list[bytes] = []  # the pieces of a string that earlier windows have not closed
     while at < len(body):
-        window = body[at : at + _RUN_BYTES]
+        window = body[at : at + _CHUNK_BYTES]
         at += len(window)
         has_escapes = b"\\" in window
         if has_escapes:
@@ -296,7 +296,7 @@ def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
             layout.append(_HEADER)
         else:
             layout += b"x" + _LENGTHS.pack(len(name), len(value)) + name + value
-        if not count % _RUN_FIELDS or len(value) > _TEXT_BYTES:
+        if not count % _CHUNK_FIELDS or len(value) > _TEXT_BYTES:
             yield STEP_US
     if bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
         record.protocol_data = _LAYOUT + layout
@@ -312,7 +312,7 @@ def _header_name(name: bytes) -> str | None:
     return text if is_ordinary_name(text) else None
 
 
-def _layout_runs(
+def _layout_chunks(
     record: pb.Record, form: bytes, headers: Iterator[pb.Header]
 ) -> Iterator[list[bytes]]:
     fields: list[bytes] = []
@@ -333,7 +333,7 @@ def _layout_runs(
             fields += (form[value_at - name_bytes : value_at], form[value_at:at])
         else:
             raise _Contradiction
-        if len(fields) == _RUN_FIELDS:
+        if len(fields) == _CHUNK_FIELDS:
             yield fields
             fields = []
     yield fields

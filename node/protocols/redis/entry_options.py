@@ -219,12 +219,12 @@ def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
 def _content(fields: Sequence[bytes]) -> Iterator[bytes]:
     """Yields the sorted fields in pieces, because IDMPAUTO ignores their order. An empty piece
     tells the caller to pause between two steps of sorting."""
-    runs: list[list[tuple[bytes, bytes]]] = []
+    sorted_chunks: list[list[tuple[bytes, bytes]]] = []
     for chunk in slices(fields, 2 * _PAIRS_PER_STEP):
-        if runs:
+        if sorted_chunks:
             yield b""
-        runs.append(sorted(zip(chunk[::2], chunk[1::2], strict=True)))
-    pairs = iter(runs[0]) if len(runs) == 1 else merge(*runs)
+        sorted_chunks.append(sorted(zip(chunk[::2], chunk[1::2], strict=True)))
+    pairs = iter(sorted_chunks[0]) if len(sorted_chunks) == 1 else merge(*sorted_chunks)
     while some_pairs := list(islice(pairs, _PAIRS_PER_STEP)):
         yield b"".join(
             [b"%d,%d,%b%b" % (len(name), len(value), name, value) for name, value in some_pairs]

@@ -17,24 +17,24 @@ from node.protocols.redis.parser import LENGTH_LINES
 from node.v1.entries_pb2 import EntryPage
 
 _SMALL_BYTES = 8 << 10
-# A run of similar entries within these limits is encoded without a loop in Python.
-_RUN_ENTRIES_MIN = 4
-_RUN_ENTRIES_MAX = 128
-_RUN_BYTES_MAX = 64 << 10
+# A chunk of similar entries within these limits is encoded without a loop in Python.
+_CHUNK_ENTRIES_MIN = 4
+_CHUNK_ENTRIES_MAX = 128
+_CHUNK_BYTES_MAX = 64 << 10
 
 
 def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
     """Returns `[id, [name, value, ...]]` for each entry, encoded."""
     replies = list[bytes]()
     all_ids = page_ids(page)
-    for at in range(0, len(all_ids), _RUN_ENTRIES_MAX):
-        run = slice(at, at + _RUN_ENTRIES_MAX)
-        ids = all_ids[run]
-        records = page.records[run]
+    for at in range(0, len(all_ids), _CHUNK_ENTRIES_MAX):
+        chunk = slice(at, at + _CHUNK_ENTRIES_MAX)
+        ids = all_ids[chunk]
+        records = page.records[chunk]
         sizes = list(map(len, records))
         size = sum(sizes)
-        fits = size <= _RUN_BYTES_MAX and max(sizes) <= _SMALL_BYTES
-        fields = uniform_fields(records) if fits and len(ids) >= _RUN_ENTRIES_MIN else None
+        fits = size <= _CHUNK_BYTES_MAX and max(sizes) <= _SMALL_BYTES
+        fields = uniform_fields(records) if fits and len(ids) >= _CHUNK_ENTRIES_MIN else None
         if fields:
             replies += _uniform_replies(ids, fields)
             yield len(ids) + (len(fields) >> 3) + (size >> 8)
@@ -78,9 +78,9 @@ def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[b
                 parts.append(b"$%d\r\n%b\r\n" % (len(field), field))
             cost_us += 1 + (count >> 1) + (len(record) >> 8)
         else:
-            runs = yield from converted_fields(record, _encoded)
-            count = sum(field_count for field_count, _ in runs)
-            parts = [b"", *(data for _, data in runs)]
+            chunks = yield from converted_fields(record, _encoded)
+            count = sum(field_count for field_count, _ in chunks)
+            parts = [b"", *(data for _, data in chunks)]
             cost_us += 10 + len(record) // 500
         text = format_id(entry_id)
         parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)

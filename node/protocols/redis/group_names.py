@@ -52,9 +52,11 @@ def parse_entries(texts: Sequence[bytes]) -> Steps[pb.EntryColumns]:
         if entries.ms:
             yield STEP_US
         # Consecutive ids need only their ends parsed.
-        run = range(parse_id(chunk[0]), parse_id(chunk[-1]) + 1)
-        if run.stop - run.start == len(chunk) and list(format_ids(run)) == list(chunk):
-            add_ids(entries, run)
+        id_range = range(parse_id(chunk[0]), parse_id(chunk[-1]) + 1)
+        if id_range.stop - id_range.start == len(chunk) and list(format_ids(id_range)) == list(
+            chunk
+        ):
+            add_ids(entries, id_range)
             continue
         # Ids of the form `digits-digits` are checked and split together.
         joined = b" ".join(chunk)

@@ -24,7 +24,7 @@ from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
 from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import ADDRESSED, UNSTAMPED, Compact, EndCompaction, RecordsCompacted
-from node.partition.offset_bits import bits_at, run_bits
+from node.partition.offset_bits import bits_at, range_bits
 from node.store.replica.rows import row_bytes, row_features
 from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
@@ -158,7 +158,9 @@ class CompactionPass:
         """Moves on to the chunk of `offset`. Returns False if the sweep has to end."""
         await self._flush()
         base = offset - offset % CHUNK_OFFSETS
-        self._chunk = _Chunk(base, self._store.machine.removable(base, run_bits(0, CHUNK_OFFSETS)))
+        self._chunk = _Chunk(
+            base, self._store.machine.removable(base, range_bits(0, CHUNK_OFFSETS))
+        )
         return not self._was_refused
 
     async def _flush(self) -> None:

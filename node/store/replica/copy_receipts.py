@@ -71,5 +71,5 @@ def note_receipt(
 
 def _has_refusal(reply: object) -> bool:
     if isinstance(reply, c.AppendedInPart):
-        return any(isinstance(answer, c.CommandRefused) for _, answer in reply.runs)
+        return any(isinstance(answer, c.CommandRefused) for _, answer in reply.parts)
     return isinstance(reply, c.CommandRefused)

@@ -124,4 +124,4 @@ class MissedTrims:
             self._engine.write(batch)
         last_index = min(last_index, log.first_index - 1)
         if first_index <= last_index and log.bytes_between(first_index, last_index) > 0:
-            log.delete_runs(self._engine.open_batch(), [(first_index, last_index, 0)])
+            log.delete_ranges(self._engine.open_batch(), [(first_index, last_index, 0)])

@@ -175,13 +175,13 @@ class RetainedEntries:
     def _check_released(self, batch: WriteBatch) -> list[RetainedEntry]:
         """Checks some of the entries that may have lost references, and returns them."""
         entries = self._take_released()
-        runs: list[tuple[int, int, int]] = []  # (first index, last index, bytes)
+        ranges: list[tuple[int, int, int]] = []  # (first index, last index, bytes)
         for entry in entries:
             if self._drop_unused(batch, entry):
                 index = entry.entry_index
-                runs.append((index, index, entry.size + STORED_OVERHEAD_BYTES))
-        if runs:
-            self._log.delete_runs(batch, runs)
+                ranges.append((index, index, entry.size + STORED_OVERHEAD_BYTES))
+        if ranges:
+            self._log.delete_ranges(batch, ranges)
         return entries
 
     def _take_released(self) -> list[RetainedEntry]:

@@ -484,8 +484,8 @@ class PartitionStore(PartitionRecords):
         the process died before deleting them or the replica was behind."""
         holes = self._restored_holes
         self._restored_holes = ()
-        runs = filter(None, map(self._local_entries, holes))
-        self._finished.restored(list(runs), self._log.bytes_between)
+        ranges = filter(None, map(self._local_entries, holes))
+        self._finished.restored(list(ranges), self._log.bytes_between)
 
     def _local_entries(self, hole: Hole) -> tuple[int, int] | None:
         """Returns the first and last index of a hole's entries, without the offloaded ones. Those

@@ -55,7 +55,7 @@ _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
 
 
 @dataclass(slots=True)
-class _EmptyRun:
+class _EmptyRange:
     """Adjacent batches without survivors, which are deleted together."""
 
     rows: list[RecordRow] = field(default_factory=list)
@@ -150,45 +150,48 @@ class CompactionSweeper:
         Returns the estimated work in microseconds."""
         machine = local.store.machine
         work_us = STORED_BATCH_US
-        empty_runs = [_EmptyRun()]  # The last is still open, and may have no rows.
+        empty_ranges = [_EmptyRange()]  # The last is still open, and may have no rows.
         rewritten: list[tuple[Entry, int]] = []  # each new entry, and the bytes that it saves
         # Read everything first: a corrupt entry must not leave the log's sizes ahead of the disk.
         for row in rows:
-            run = empty_runs[-1]
+            empty = empty_ranges[-1]
             if machine.live_offset(row.base_offset) >= row.next_offset:
                 entry = local.log.entry(row.entry_index)
                 work_us += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
-                run.rows.append(row)
-                run.entry_bytes += entry.size + STORED_OVERHEAD_BYTES if entry else 0
+                empty.rows.append(row)
+                empty.entry_bytes += entry.size + STORED_OVERHEAD_BYTES if entry else 0
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             entry = local.log.entry(row.entry_index) if removed else None
             work_us += STORED_BATCH_US
             if entry:
                 work_us += entry.size // BYTES_PER_US + row.record_count
-            if run.rows:
-                empty_runs.append(_EmptyRun())
+            if empty.rows:
+                empty_ranges.append(_EmptyRange())
             if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
                 new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
                 rewritten.append((new, entry.size - new.size))
-        self._write_reclaimed(local, empty_runs, rewritten)
+        self._write_reclaimed(local, empty_ranges, rewritten)
         return work_us
 
     def _write_reclaimed(
-        self, local: LocalReplica, empty_runs: list[_EmptyRun], rewritten: list[tuple[Entry, int]]
+        self,
+        local: LocalReplica,
+        empty_ranges: list[_EmptyRange],
+        rewritten: list[tuple[Entry, int]],
     ) -> None:
         batch = self._engine.new_batch()
         log_bytes = local.log.log_bytes
         for new, saved_bytes in rewritten:
             local.log.shrink(batch, new, saved_bytes)
         entry_ranges = []
-        for run in empty_runs:
-            if run.rows:
-                local.store.index.delete_rows(batch, run.rows)
-                size = max(1, run.entry_bytes)  # 0 would mean all that is stored in the range
-                entry_ranges.append((run.rows[0].entry_index, run.rows[-1].entry_index, size))
+        for empty in empty_ranges:
+            if empty.rows:
+                local.store.index.delete_rows(batch, empty.rows)
+                size = max(1, empty.entry_bytes)  # 0 would mean all that is stored in the range
+                entry_ranges.append((empty.rows[0].entry_index, empty.rows[-1].entry_index, size))
         if entry_ranges or rewritten:
-            local.log.delete_runs(batch, entry_ranges)
+            local.log.delete_ranges(batch, entry_ranges)
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += log_bytes - local.log.log_bytes
 

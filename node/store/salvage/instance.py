@@ -7,7 +7,7 @@ It has no log of its own, so this module reconstructs one from two sources:
 - its *unsaved* commands, those in the group's log that the head does not include.
 
 An unsaved command does not carry its index in the instance, which follows from counting. A gap in
-the group's log breaks the count, so each *run* of commands between two gaps is positioned by
+the group's log breaks the count, so each sequence of commands between two gaps is positioned by
 matching its batches with the surviving index rows.
 """
 
@@ -62,7 +62,7 @@ class Logged(NamedTuple):
 
 
 class GroupLog(NamedTuple):
-    """Describes the surviving log. `gaps` has the last index of each run of lost entries."""
+    """Describes the surviving log. `gaps` has the last index of each sequence of lost entries."""
 
     stored: StoredReplica
     checkpoint_index: int
@@ -129,7 +129,7 @@ class StoredInstance:
 
     def is_whole(self) -> bool:
         """Returns whether an ordinary replay would lead to a state whose records are readable."""
-        if self._has_lost_segments or len(self._runs()) > 1 or self._follows_gap():
+        if self._has_lost_segments or len(self._sequences()) > 1 or self._follows_gap():
             return False
         if self.unsaved and self.unsaved[0].group_index <= self._log.checkpoint_index:
             return False  # The head is older than the group's checkpoint.
@@ -258,43 +258,43 @@ class StoredInstance:
         saved_index = checkpoint_index if is_head_current else self.head.group_index
         return self._log.has_gap(saved_index, first_unsaved)
 
-    def _runs(self) -> list[list[Logged]]:
+    def _sequences(self) -> list[list[Logged]]:
         """Divides the unsaved commands at the gaps of the log."""
         gaps = self._log.gaps
-        runs = groupby(self.unsaved, lambda logged: bisect_left(gaps, logged.group_index))
-        return [list(run) for _, run in runs]
+        sequences = groupby(self.unsaved, lambda logged: bisect_left(gaps, logged.group_index))
+        return [list(sequence) for _, sequence in sequences]
 
     def _number_commands(self) -> None:
         """Gives each unsaved command its index in the instance. A surviving index row fixes the
-        start of a run. Without one, a run after a gap skips an index, so that the replay notices
-        the gap."""
+        start of a sequence. Without one, a sequence after a gap skips an index, so that the replay
+        notices the gap."""
         self._unsaved_by_index = {}
         last = self.head.applied_index
-        for run_number, run in enumerate(self._runs()):
-            starts, preceding = self._possible_starts(run, last)
+        for sequence_number, sequence in enumerate(self._sequences()):
+            starts, preceding = self._possible_starts(sequence, last)
             if starts:
                 start = last + 1 if last + 1 in starts else starts[0]
-            elif run_number > 0 or preceding or self._follows_gap():
+            elif sequence_number > 0 or preceding or self._follows_gap():
                 start = max(last, preceding) + 2
             else:
                 start = last + 1
             start = max(start, self.head.applied_index + 1)
-            # This run displaces any commands of earlier runs that it overlaps.
+            # This sequence displaces any commands of earlier sequences that it overlaps.
             self._unsaved_by_index = {
                 index: logged for index, logged in self._unsaved_by_index.items() if index < start
             }
-            self._unsaved_by_index.update(enumerate(run, start))
-            last = start + len(run) - 1
+            self._unsaved_by_index.update(enumerate(sequence, start))
+            last = start + len(sequence) - 1
 
-    def _possible_starts(self, run: list[Logged], last: int) -> tuple[list[int], int]:
-        """Returns the indexes at which a run can begin, by the first row that matches a batch in
-        it.
+    def _possible_starts(self, sequence: list[Logged], last: int) -> tuple[list[int], int]:
+        """Returns the indexes at which a sequence can begin, by the first row that matches a batch
+        in it.
 
         If no row matches, the list is empty, and the second value is the entry index of the last
-        row between the index `last` and the run. Otherwise that value is 0.
+        row between the index `last` and the sequence. Otherwise that value is 0.
         """
-        positions = {logged: at for at, logged in enumerate(run)}
-        time_ms = codec.decode(self._data(run[0])).stamp.wall_time_ms
+        positions = {logged: at for at, logged in enumerate(sequence)}
+        time_ms = codec.decode(self._data(sequence[0])).stamp.wall_time_ms
         preceding = 0
         for row in self.index.rows(0):
             if row.entry_index > self.head.applied_index:

@@ -6,7 +6,7 @@ the offsets of lost records are removed as if by compaction. Remote records surv
 descriptors.
 
 The *machine* is the partition's state machine, and an index *row* maps the offsets of one batch to
-the log entry that appended it. A *gap* is a run of lost entries. Offsets are *guessed* where rows
+the log entry that appended it. A *gap* is a range of lost entries. Offsets are *guessed* where rows
 are lost too, and the surviving batches do not exactly fill the space between two rows.
 """
 
@@ -25,10 +25,10 @@ from node.partition.accounts.balance import start_missing_accounts
 from node.partition.cleanup.compacted import CHUNK_OFFSETS, CompactedOffsets
 from node.partition.machine import PartitionMachine
 from node.partition.mirrors.table import Role
-from node.partition.offset_bits import bits_at, ranges_of, run_bits, runs
+from node.partition.offset_bits import bits_at, inclusive_ranges, range_bits, ranges_of
 from node.partition.redis_streams.changes import concerns_only_expiry, repeat_expiry_rules
 from node.partition.redis_streams.expiry import Expiry
-from node.partition.redis_streams.removal import Range, removable_runs, remove_ranges
+from node.partition.redis_streams.removal import Range, removable_ranges, remove_ranges
 from node.partition.transaction_steps import abort_transactions
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import Subscription
@@ -222,7 +222,7 @@ def _unreadable(
             if is_dense(batch, append.record_count):
                 continue
             missing &= ~bits_at(offset_deltas_of(batch), append.record_count)  # after compaction
-        yield from ((first, last + 1) for first, last in runs(row.base_offset, missing))
+        yield from ((first, last + 1) for first, last in inclusive_ranges(row.base_offset, missing))
 
 
 def _rows(machine: PartitionMachine, index: RecordIndex) -> Iterator[RecordRow]:
@@ -250,7 +250,7 @@ def _without_ranges(bits: int, base: int, ranges: list[Range]) -> int:
     for low, high in ranges:
         low = max(low, base)
         if low < min(high, base + CHUNK_OFFSETS):
-            bits &= ~run_bits(low - base, high - low)
+            bits &= ~range_bits(low - base, high - low)
     return bits
 
 
@@ -261,7 +261,7 @@ def _remove_lost_records(
     ranges = sorted(missing_records(stored, machine, index))
     if ranges and ranges[-1][1] > machine.stable_offset:
         abort_transactions(machine)  # Only stable records can be removed.
-    for first, end in removable_runs(machine, ranges):
+    for first, end in removable_ranges(machine, ranges):
         if loss.lost_offsets and loss.lost_offsets[-1][1] == first:
             first, _ = loss.lost_offsets.pop()
         loss.lost_offsets.append((first, end))

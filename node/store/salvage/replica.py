@@ -89,7 +89,7 @@ class StoredReplica:
         """The index from which the log had no gaps before it was damaged."""
         if (recorded := self.recorded_first_index) is not None:
             return recorded
-        # Without that record, take the start of the last run of consecutive entries.
+        # Without that record, take the start of the last range of consecutive entries.
         first = 0
         last = 0
         for entry in self.entries():

@@ -97,7 +97,7 @@ class StoredSharedGroup:
         """
         stored = self.stored
         checkpoint_index = self._checkpoint_index
-        gaps = list[int]()  # the last index of each run of missing entries
+        gaps = list[int]()  # the last index of each range of missing entries
         last_index = 0
         term = 0
         recoveries = 0

@@ -84,7 +84,7 @@ class DiskWatch:
     encryption: Encryption | None = None
 
     def __post_init__(self) -> None:
-        self._flushes_before_slow = 0  # the flush count before the current run of slow ones
+        self._flushes_before_slow = 0  # the flush count before the current sequence of slow ones
         self._slow_until = 0.0
         self._is_stalled = False
         self._handover_at = 0.0
@@ -141,8 +141,8 @@ class DiskWatch:
             self._handover_at = now() + _HANDOVER_INTERVAL_S
 
     async def check_latency(self) -> None:
-        """Hands over the leaderships after a run of slow flushes, and then avoids leadership until
-        the cooldown ends. Each further slow flush restarts the cooldown."""
+        """Hands over the leaderships after a sequence of slow flushes, and then avoids leadership
+        until the cooldown ends. Each further slow flush restarts the cooldown."""
         self._log_stall()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()

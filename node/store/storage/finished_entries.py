@@ -16,29 +16,29 @@ ROWS_AT_ONCE = 5_000  # per call of `find`; a log may keep 200,000, which would 
 
 
 class FinishedEntries:
-    """The finished entries of one replica, as *runs* of adjacent indexes.
+    """The finished entries of one replica, as ranges of adjacent indexes.
 
     The partition store reports entries through `add` and `trimmed`, and each checkpoint calls
-    `take` for those to delete. The runs are only in memory, so the entries that the log kept across
-    a restart are `unknown` until `find` has classified them.
+    `take` for those to delete. The ranges are only in memory, so the entries that the log kept
+    across a restart are `unknown` until `find` has classified them.
     """
 
     def __init__(self, unknown: range = range(0)) -> None:
         self.unknown = unknown
-        # A run is (first index, last index, bytes).
+        # A range is (first index, last index, bytes).
         self._found: list[list[int]] = []  # from `find`, ascending
-        self._runs: list[list[int]] = []  # from `add` and `restored`, ascending
+        self._ranges: list[list[int]] = []  # from `add` and `restored`, ascending
         self._trimmed: list[tuple[int, int, int]] = []  # from `trimmed`, in any order
 
     def add(self, index: int, size: int) -> None:
         """Records that the entry just applied holds no records."""
         size += STORED_OVERHEAD_BYTES
-        if self._runs:
-            first, last, run_size = self._runs[-1]
+        if self._ranges:
+            first, last, range_size = self._ranges[-1]
             if last == index - 1:
-                self._runs[-1] = [first, index, run_size + size]
+                self._ranges[-1] = [first, index, range_size + size]
                 return
-        self._runs.append([index, index, size])
+        self._ranges.append([index, index, size])
 
     def find(self, with_records: Iterable[int]) -> None:
         """Classifies the next part of `unknown`. `with_records` yields the indexes of the entries
@@ -76,25 +76,25 @@ class FinishedEntries:
         """
         # Later entries came from a catch-up, which skips holes. Little of them can be stored, so
         # they get a nominal size.
-        self._runs[:0] = ([first, last, 1] for first, last in holes if first >= self.unknown.stop)
+        self._ranges[:0] = ([first, last, 1] for first, last in holes if first >= self.unknown.stop)
         for first, last in reversed(holes):
             if first < self.unknown.stop and (size := stored_bytes(first, last)):
                 self.trimmed(first, last, size)
 
     def bytes_below(self, below: int) -> int:
-        """Returns the size of the runs that `take` would return."""
-        runs = self._found + self._runs
-        total = sum(size for _, last, size in runs if last < below)
+        """Returns the size of the ranges that `take` would return."""
+        ranges = self._found + self._ranges
+        total = sum(size for _, last, size in ranges if last < below)
         for first, last, size in self._trimmed:
             if first < below:
-                total += _run_bytes_below(first, last, size, below)
+                total += _range_bytes_below(first, last, size, below)
         return total
 
     def take(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """Removes and returns up to `count_max` runs below the index `below`.
+        """Removes and returns up to `count_max` ranges below the index `below`.
 
-        A trimmed run has the size 0, which tells the log to subtract all that it has counted for
-        the range. Each run is returned once, but trimmed entries may occur in two runs.
+        A trimmed range has the size 0, which tells the log to subtract all that it has counted for
+        the range. Each range is returned once, but trimmed entries may occur in two ranges.
         """
         taken: list[tuple[int, int, int]] = []
         remaining: list[tuple[int, int, int]] = []
@@ -104,24 +104,24 @@ class FinishedEntries:
                 continue
             taken.append((first, min(last, below - 1), 0))
             if last >= below:
-                remaining.append((below, last, size - _run_bytes_below(first, last, size, below)))
+                remaining.append((below, last, size - _range_bytes_below(first, last, size, below)))
         self._trimmed = remaining
-        for runs in (self._found, self._runs):
+        for ranges in (self._found, self._ranges):
             done = 0
-            for first, last, size in runs:
+            for first, last, size in ranges:
                 if first >= below or len(taken) >= count_max:
                     break
-                if last >= below:  # Take only the lower part of this run.
-                    part = _run_bytes_below(first, last, size, below)
+                if last >= below:  # Take only the lower part of this range.
+                    part = _range_bytes_below(first, last, size, below)
                     taken.append((first, below - 1, part))
-                    runs[done] = [below, last, size - part]
+                    ranges[done] = [below, last, size - part]
                     break
                 taken.append((first, last, size))
                 done += 1
-            del runs[:done]
+            del ranges[:done]
         return taken
 
 
-def _run_bytes_below(first: int, last: int, size: int, below: int) -> int:
-    """Estimates the bytes of a run below `below`, assuming entries of equal size."""
+def _range_bytes_below(first: int, last: int, size: int, below: int) -> int:
+    """Estimates the bytes of a range below `below`, assuming entries of equal size."""
     return size * (min(last + 1, below) - first) // (last + 1 - first)

@@ -91,7 +91,7 @@ class RaftLog:
         self.last_index = meta.first_index - 1
         self.hard_state = HardState()
         self.configurations = [meta.base]
-        self._terms = TermRuns()
+        self._terms = TermRanges()
         self._sizes = LogSizes(meta.first_index)
         self._staged_from = 0  # the first and the last staged index, or 0 without a catch-up
         self.staged_index = 0
@@ -235,9 +235,9 @@ class RaftLog:
             kept = (replace(kept[0], first_index=1), *kept[1:])
             self._put_meta(batch, replace(self._meta, segments=kept))
 
-    def delete_runs(self, batch: WriteBatch, runs: Sequence[tuple[int, int, int]]) -> None:
-        """Deletes runs of history, each (first, last, bytes). 0 bytes means all that is there."""
-        for first, last, size in runs:
+    def delete_ranges(self, batch: WriteBatch, ranges: Sequence[tuple[int, int, int]]) -> None:
+        """Deletes ranges of history, each (first, last, bytes). 0 bytes means all that is there."""
+        for first, last, size in ranges:
             assert last < self._meta.first_index, f"{last} is in the tail of group {self.group_id}"
             first = max(first, self._sizes.low)
             if first <= last:
@@ -526,14 +526,14 @@ class RaftLog:
         batch.put(self._key(keys.LOG_SIZES), self._sizes.encode(self._meta.first_index))
 
 
-class TermRuns:
+class TermRanges:
     """Stores the terms of a log's tail with run-length encoding. Terms never decrease and change
-    only with the leader, so a tail of any length has few runs."""
+    only with the leader, so a tail of any length has few ranges."""
 
     def __init__(self) -> None:
-        self._starts: list[int] = []  # the first index of each run, ascending
+        self._starts: list[int] = []  # the first index of each range, ascending
         self._terms: list[int] = []
-        self.last = -1  # the term of the last run, if there is one
+        self.last = -1  # the term of the last range, if there is one
 
     def append(self, index: int, term: int) -> None:
         """Records the term of a new last entry."""
@@ -557,8 +557,8 @@ class TermRuns:
         self.last = self._terms[-1] if self._terms else -1
 
     def drop_below(self, index: int) -> None:
-        """Discards the runs that end below `index`."""
-        runs = bisect_right(self._starts, index) - 1
-        if runs > 0:
-            del self._starts[:runs]
-            del self._terms[:runs]
+        """Discards the ranges that end below `index`."""
+        count = bisect_right(self._starts, index) - 1
+        if count > 0:
+            del self._starts[:count]
+            del self._terms[:count]

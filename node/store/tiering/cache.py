@@ -1,7 +1,7 @@
 """Caches the pieces of remote objects for all partitions of a node, and fetches them.
 
-A *piece* holds either the index rows or the commands of one block of an object. A *run* is a series
-of adjacent pieces, which one request reads.
+A *piece* holds either the index rows or the commands of one block of an object. A *span* is a
+series of adjacent pieces, which one request reads.
 
 Reads are synchronous: they find a piece here or raise NotCached. A piece is fetched once, however
 many readers wait for it. Fetches in progress count toward the size limit, and may take half of it.
@@ -120,19 +120,19 @@ class RemoteCache:
         if self._store is None or self._is_down:
             return
         room = self._bytes_max // 2 - self._requested_bytes - self._unread_bytes
-        runs: list[list[PieceRef]] = []
+        spans: list[list[PieceRef]] = []
         for ref in refs:
             if self.has(ref):
                 continue
             room -= ref.size
             if room < 0:
                 break
-            if runs and _continues(runs[-1], ref, _REQUEST_BYTES_MAX):
-                runs[-1].append(ref)
+            if spans and _continues(spans[-1], ref, _REQUEST_BYTES_MAX):
+                spans[-1].append(ref)
             else:
-                runs.append([ref])
-        for run in runs:
-            self._start(run)
+                spans.append([ref])
+        for span in spans:
+            self._start(span)
 
     def has(self, ref: PieceRef) -> bool:
         """Returns whether a piece is in memory or is being fetched."""
@@ -164,40 +164,40 @@ class RemoteCache:
         """Starts to fetch a piece. Rows are small, so those of the next blocks come with it."""
         if self.has(ref):
             return
-        run = [ref]
+        span = [ref]
         bytes_max = min(_ROWS_PER_REQUEST_BYTES, self.ahead_bytes)
         later_blocks = range(ref.block + 1, len(ref.segment.blocks)) if ref.is_rows else ()
         for block in later_blocks:
             following = ref._replace(block=block)
-            if self.has(following) or not _continues(run, following, bytes_max):
+            if self.has(following) or not _continues(span, following, bytes_max):
                 break
-            run.append(following)
-        self._start(run)
+            span.append(following)
+        self._start(span)
 
-    def _start(self, run: Sequence[PieceRef]) -> None:
-        size = sum(ref.size for ref in run)
+    def _start(self, span: Sequence[PieceRef]) -> None:
+        size = sum(ref.size for ref in span)
         try:
-            task = self._tasks.start(self._fetch(run, size), name="remote read")
+            task = self._tasks.start(self._fetch(span, size), name="remote read")
         except TaskGroupClosing:
             return
         self._requested_bytes += size
-        self._fetches.update((ref.key, task) for ref in run)
+        self._fetches.update((ref.key, task) for ref in span)
 
-    async def _fetch(self, run: Sequence[PieceRef], size: int) -> _Results:
+    async def _fetch(self, span: Sequence[PieceRef], size: int) -> _Results:
         try:
             await self._wait_for_room(size)
             self._fetching_bytes += size
             try:
                 self._make_room()
-                results = await self._read(run, size)
+                results = await self._read(span, size)
             finally:
                 self._fetching_bytes -= size
                 self._fetch_ended.set()
         finally:
             self._requested_bytes -= size
-            for ref in run:
+            for ref in span:
                 del self._fetches[ref.key]
-        self._keep(run, results)
+        self._keep(span, results)
         return results
 
     async def _wait_for_room(self, size: int) -> None:
@@ -207,25 +207,25 @@ class RemoteCache:
                 self._fetch_ended.clear()
                 await self._fetch_ended.wait()
 
-    async def _read(self, run: Sequence[PieceRef], size: int) -> _Results:
-        """Reads a run with one request, and returns each of its pieces or the reason it failed."""
-        first = run[0]
+    async def _read(self, span: Sequence[PieceRef], size: int) -> _Results:
+        """Reads a span with one request, and returns each of its pieces or the reason it failed."""
+        first = span[0]
         results = _Results()
         if self._store is None:
             text = "the records are in a remote store, and this node has no remote_store setting"
-            return {ref.key: RemoteUnavailable(text) for ref in run}
+            return {ref.key: RemoteUnavailable(text) for ref in span}
         self.requests += 1
         try:
             data = await self._store.get(first.segment.name, first.position, size)
             if data is None and self.check_store is not None:
                 await self.check_store()
         except StoreFailed as error:
-            return {ref.key: RemoteUnavailable(f"the remote store failed: {error}") for ref in run}
+            return {ref.key: RemoteUnavailable(f"the remote store failed: {error}") for ref in span}
         if data is None:
-            return {ref.key: RemoteDamaged(f"{described(ref)} is missing") for ref in run}
+            return {ref.key: RemoteDamaged(f"{described(ref)} is missing") for ref in span}
         self.fetched_bytes += len(data)
         rest = memoryview(data)
-        for ref in run:
+        for ref in span:
             try:
                 results[ref.key] = Piece(ref, rest[: ref.size])
             except RemoteDamaged as error:
@@ -233,10 +233,10 @@ class RemoteCache:
             rest = rest[ref.size :]
         return results
 
-    def _keep(self, run: Sequence[PieceRef], results: _Results) -> None:
+    def _keep(self, span: Sequence[PieceRef], results: _Results) -> None:
         """Caches the pieces of a finished fetch, and reports its failures."""
         failure = None
-        for ref in run:
+        for ref in span:
             result = results[ref.key]
             if isinstance(result, RemoteFailure):
                 failure = result
@@ -268,10 +268,10 @@ class RemoteCache:
                 return
 
 
-def _continues(run: Sequence[PieceRef], ref: PieceRef, bytes_max: int) -> bool:
-    """Returns whether `ref` directly follows `run`, and one request of `bytes_max` can read
+def _continues(span: Sequence[PieceRef], ref: PieceRef, bytes_max: int) -> bool:
+    """Returns whether `ref` directly follows `span`, and one request of `bytes_max` can read
     both."""
-    segment_key, number = run[-1].key
+    segment_key, number = span[-1].key
     # Commands and rows are numbered alternately.
     is_adjacent = ref.key == (segment_key, number + 2)
-    return is_adjacent and ref.size + sum(piece.size for piece in run) <= bytes_max
+    return is_adjacent and ref.size + sum(piece.size for piece in span) <= bytes_max

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from node.delivery.queue.scheduling import key_order
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from quorumq import methods
 from quorumq.channel import CallFailed
@@ -230,5 +230,5 @@ def test_keys_stay_in_order_whatever_happens(seed: int) -> None:
 
 def _leased(queue: Queue) -> Iterator[int]:
     for lease in queue.leases.values():
-        for first, last in runs(lease.base_offset, lease.bits):
+        for first, last in inclusive_ranges(lease.base_offset, lease.bits):
             yield from range(first, last + 1)

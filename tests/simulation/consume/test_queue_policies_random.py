@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
 from quorumq import methods
@@ -149,7 +149,7 @@ async def operate(cluster: SimCluster, random: Random, what: str) -> None:
 
 
 def offsets(row: Row) -> Iterator[int]:
-    for first, last in runs(row.base_offset, row.bits):
+    for first, last in inclusive_ranges(row.base_offset, row.bits):
         yield from range(first, last + 1)
 
 

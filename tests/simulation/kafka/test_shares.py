@@ -353,7 +353,7 @@ async def test_the_end_of_a_node_neither_delays_records_nor_uses_up_their_attemp
 def test_sessions_and_what_they_hold_are_limited(monkeypatch):
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     monkeypatch.setattr(sessions, "PARTITIONS_MAX", 3)
-    monkeypatch.setattr(fetcher, "HELD_RUNS_MAX", 2)
+    monkeypatch.setattr(fetcher, "HELD_RANGES_MAX", 2)
 
     async def scenario(scene):
         a, b = await scene.filled(1, 1, 1)

@@ -10,7 +10,7 @@ from node.base.rpc.call import HOLD_S
 from node.base.work.steps import completed
 from node.delivery.redis_groups import proposer
 from node.log.redis_streams import index
-from node.partition.redis_streams.ids import pack_runs
+from node.partition.redis_streams.ids import pack_ranges
 from node.protocols.redis.entry_fields import fitting_record
 from node.protocols.redis.entry_options import parse_xadd
 from node.protocols.redis.entry_replies import entry_replies
@@ -65,7 +65,7 @@ def test_the_parser_takes_several_turns_for_much_input(data):
 def test_many_fields_are_converted_in_many_steps(field):
     fields = [field] * 20_000
     record = completed(fitting_record(fields, 1 << 20))
-    page = EntryPage(records=[record], id_runs=pack_runs([1]))
+    page = EntryPage(records=[record], id_runs=pack_ranges([1]))
     for steps in fitting_record(fields, 1 << 20), entry_replies(page), encoding([fields], 2):
         assert len(list(steps)) >= 5
     (reply,) = completed(entry_replies(page))

@@ -11,7 +11,7 @@ from node.store.shared import reconciler
 def small_limits(monkeypatch):
     """A few topics then share groups, leave the caches and are unloaded."""
     monkeypatch.setattr(apply, "SHARED_GROUPS", 2)
-    monkeypatch.setattr(apply, "TOPICS_PER_RUN", 2)
+    monkeypatch.setattr(apply, "CONSECUTIVE_TOPICS", 2)
     monkeypatch.setattr(rows, "CACHED_TOPICS_MAX", 3)
     monkeypatch.setattr(shared_store, "LOADS_PER_CHECKPOINT", 4)
     monkeypatch.setattr(shared_store, "SPARE_INSTANCES", 1)

@@ -25,7 +25,7 @@ _SETTLE_S_MAX = 30.0
 # With these, a few topics share groups, leave the caches and are unloaded within seconds.
 _LIMITS = (
     (apply, "SHARED_GROUPS", (1, 2, 3)),
-    (apply, "TOPICS_PER_RUN", (1, 2)),
+    (apply, "CONSECUTIVE_TOPICS", (1, 2)),
     (rows, "CACHED_TOPICS_MAX", (1, 3, 100)),
     (pages, "CHANGED_PAGES_MAX", (5, 50, 4_096)),
     (shared_store, "LOADS_PER_CHECKPOINT", (1, 4, 128)),

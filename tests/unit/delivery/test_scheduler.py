@@ -14,7 +14,7 @@ from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.scheduling import key_order
 from node.delivery.queue.scheduling.consumers import Supply
 from node.delivery.queue.scheduling.ready_rows import TENANT_RECORDS, PriorityPolicy, ReadyRows
-from node.partition.offset_bits import lowest, run_bits
+from node.partition.offset_bits import lowest, range_bits
 from node.partition.queues.rows import History, Lease, Waiting
 from node.partition.queues.update import RecordGroup, Sorting
 from quorumq.v1.records_pb2 import Header, Record
@@ -39,7 +39,7 @@ def test_tenants_are_given_the_same_whatever_waits() -> None:
 
     def produce(tenant: int, size: int, priority: int = 0) -> None:
         row_id, history = next(row_ids), History(priority=priority, tenant=tenant)
-        row = Waiting(1_000 * row_id, run_bits(0, size), history, 0)
+        row = Waiting(1_000 * row_id, range_bits(0, size), history, 0)
         ready.put(row_id, row, row.bits)
         tenant_of[row_id] = tenant
 

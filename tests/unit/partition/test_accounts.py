@@ -11,7 +11,7 @@ import pytest
 from cluster import features
 from node.partition import commands as c
 from node.partition.accounts import removals
-from node.partition.accounts.account import RUNS_KEPT, Cause
+from node.partition.accounts.account import RANGES_KEPT, Cause
 from node.partition.accounts.balance import balance_of
 from node.partition.queues import rows
 from node.partition.queues.update import Eviction, GiveUp, LetterRoute
@@ -117,14 +117,14 @@ def test_a_stream_counts_only_what_it_had_not_committed():
     assert counts(p, "s") == dict(received=21, acknowledged=7, waiting=6, replayed=1, **removed)
 
 
-@pytest.mark.parametrize("cancelled", [RUNS_KEPT + 50, 2_000])
+@pytest.mark.parametrize("cancelled", [RANGES_KEPT + 50, 2_000])
 def test_the_history_is_bounded_and_admits_what_it_has_forgotten(cancelled):
     p = counting(2 * cancelled)
     offsets = tuple(range(0, 2 * cancelled, 2))
     p.apply(c.CancelRecords(p.stamp(), "q", offsets))
     assert counts(p)["cancellation"] == cancelled
     history = p.queue.account.history
-    assert len(history.runs) <= RUNS_KEPT
+    assert len(history.removals) <= RANGES_KEPT
     assert all(history.find(n) or n < history.complete_from for n in offsets)
 
 

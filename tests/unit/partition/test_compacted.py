@@ -25,13 +25,13 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.queues.update import GiveUp, QueueUpdate, SessionOpening
 from node.store.replica import codec
 from tests.tiers import tiered
 
 NOW = Stamp(1, 1)
-FULL = run_bits(0, CHUNK_OFFSETS)
+FULL = range_bits(0, CHUNK_OFFSETS)
 END = 5 * CHUNK_OFFSETS
 
 
@@ -64,7 +64,7 @@ def test_the_set_agrees_with_one_large_bitmap(seed: int) -> None:
         else:
             first = random.randrange(END)
             count = random.choice([1, 100, 2 * CHUNK_OFFSETS])
-            gone = model & run_bits(first, count)
+            gone = model & range_bits(first, count)
             assert table.discard(first, first + count) == 7 * gone.bit_count()
             model ^= gone
         for subject in (table, checkpoint(table, stored)):
@@ -74,9 +74,10 @@ def test_the_set_agrees_with_one_large_bitmap(seed: int) -> None:
                 assert subject.above(offset) == (above, 7 * above)
                 assert subject.skip(offset) == offset + (kept & -kept).bit_length() - 1
                 assert (
-                    subject.skip_back(offset) == (~model & run_bits(0, offset + 1)).bit_length() - 1
+                    subject.skip_back(offset)
+                    == (~model & range_bits(0, offset + 1)).bit_length() - 1
                 )
-                assert subject.bits(offset, 300) == model >> offset & run_bits(0, 300)
+                assert subject.bits(offset, 300) == model >> offset & range_bits(0, 300)
 
 
 def test_the_state_grows_with_the_survivors_and_not_with_the_offsets() -> None:
@@ -149,11 +150,11 @@ def test_only_what_a_queue_has_settled_is_removed() -> None:
     partition.update(
         settled=(1, 1, 2), returned=(1, 3, 1, 1, 0), given_up=(GiveUp(1, 4, 1, "", b""),)
     )
-    assert partition.compact(run_bits(0, 9)).records == 2
+    assert partition.compact(range_bits(0, 9)).records == 2
     assert partition.offsets == [0, 3, 4, 5, 6, 7, 8, 9]
 
     partition.apply(SeekQueue(NOW, "q", 7))  # passes the pending dead letter
-    partition.compact(run_bits(0, 9))
+    partition.compact(range_bits(0, 9))
     assert partition.offsets == [4, 7, 8, 9]
 
 

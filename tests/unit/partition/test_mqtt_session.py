@@ -6,7 +6,7 @@ import pytest
 
 from node.partition import commands as c
 from node.partition.mqtt_session import CONNECTED, ENDED, FENCED, OFFLINE, packet_id_of
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.queues.update import Eviction, RecordGroup, Sorting
 from node.v1 import mqtt_sessions_pb2 as pb
 from tests.unit.partition.test_properties import Checkpoint
@@ -109,9 +109,9 @@ def test_each_record_is_settled_held_or_waiting_whatever_the_leader_evicts(seed)
     for _ in range(60):
         s.append(random.randint(1, 4))
         end = s.machine.next_offset
-        read = list(offsets_of(0, queue.settled.unsettled(0, run_bits(unread, end - unread))))
+        read = list(offsets_of(0, queue.settled.unsettled(0, range_bits(unread, end - unread))))
         if count := random.randint(0, end - queue.cursor):
-            s.update(sorted=(Sorting(queue.cursor, count, (RecordGroup(run_bits(0, count)),)),))
+            s.update(sorted=(Sorting(queue.cursor, count, (RecordGroup(range_bits(0, count)),)),))
         if queue.waiting and random.random() < 0.5:
             row_id, row = next(iter(queue.waiting.items()))
             s.update(evicted=(Eviction(row_id, row.bits & -row.bits),))
@@ -123,7 +123,7 @@ def test_each_record_is_settled_held_or_waiting_whatever_the_leader_evicts(seed)
         waiting = {
             n for row in queue.waiting.values() for n in offsets_of(row.base_offset, row.bits)
         }
-        unsettled = set(offsets_of(0, queue.settled.unsettled(0, run_bits(0, queue.cursor))))
+        unsettled = set(offsets_of(0, queue.settled.unsettled(0, range_bits(0, queue.cursor))))
         assert set(s.state.held) == held
         assert waiting == unsettled - held
         assert delivered + s.state.dropped_records + queue.backlog_records(end) == end

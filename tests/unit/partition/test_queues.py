@@ -233,7 +233,7 @@ def test_a_long_run_behind_one_stuck_record_costs_bits() -> None:
         (*_, lease_id) = p.queue.leases
         assert p.update(settled=(lease_id, 0, 0)) == [_O.SETTLED]
     assert p.queue.settled.floor == 0
-    assert p.queue.settled.holds_run(1, 1_000_001)
+    assert p.queue.settled.holds_range(1, 1_000_001)
     checkpoint = Checkpoint()
     checkpoint.take(p.machine)
     assert sum(map(len, checkpoint.segments.values())) < 10_000

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from node.partition.append_runs import runs_of
+from node.partition.append_parts import parts_of
 from node.partition.commands import (
     Append,
     Appended,
@@ -26,12 +26,12 @@ def apply(machine, command):
     return machine.apply(machine.applied_index + 1, 1, codec.decode(codec.encode(command)))
 
 
-def per_record(runs):
+def per_record(parts):
     return [
         (answer.base_offset + n, answer.append_time_ms, answer.duplicate)
         if isinstance(answer, Appended)
         else answer.reason
-        for count, answer in runs
+        for count, answer in parts
         for n in range(count)
     ]
 
@@ -65,9 +65,11 @@ def test_each_record_gets_the_answer_of_a_command_of_its_own(overflow, seed):
             append = replace(random.choice(sent[-3:]), stamp=stamp)
         sent.append(append)
         reply, effects = apply(shared, append)
-        runs = reply.runs if isinstance(reply, AppendedInPart) else [(reply.record_count, reply)]
-        expected = per_record((run.record_count, apply(single, run)[0]) for run in runs_of(append))
-        assert per_record(runs) == expected
+        parts = reply.parts if isinstance(reply, AppendedInPart) else [(reply.record_count, reply)]
+        expected = per_record(
+            (part.record_count, apply(single, part)[0]) for part in parts_of(append)
+        )
+        assert per_record(parts) == expected
         stored = [isinstance(one, tuple) and not one[2] for one in expected]
         assert [[not e.skipped >> n & 1 for n in range(len(stored))] for e in effects] == (
             [stored] if any(stored) else []

@@ -39,7 +39,7 @@ from node.partition.commands import (
     Trim,
 )
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.queues.update import GiveUp, QueueAcks, QueueUpdate, SessionOpening
 from node.store.replica import codec
 
@@ -271,8 +271,8 @@ def test_aborted_runs_mix_with_compacted_offsets(run_max: int) -> None:
     for _ in range(12 if run_max > CHUNK_OFFSETS else 200):
         first = end + random.choice([0, 1, run_max])
         end = first + random.randint(1, run_max)
-        table.add_run(first, end, 7 * (end - first))
-        model |= run_bits(first, end - first)
+        table.add_range(first, end, 7 * (end - first))
+        model |= range_bits(first, end - first)
         if random.random() < 0.01 and not model >> (offset := random.randrange(end)) & 1:
             assert table.add(offset - offset % CHUNK_OFFSETS, 1 << offset % CHUNK_OFFSETS, 7)
             model |= 1 << offset

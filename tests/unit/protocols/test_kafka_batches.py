@@ -11,7 +11,7 @@ from node.api.records import encode_batch
 from node.base.records.compression import decompressed
 from node.base.records.ingest import ingest
 from node.protocols.kafka.batches import batch_decoder
-from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batches.batch_decoder import CHUNK_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batches.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
 from node.protocols.kafka.batches.batch_format import parse_header
 from node.protocols.kafka.batches.decompression import decompress
@@ -97,12 +97,12 @@ def test_other_protocols_see_the_headers_that_the_broker_accepts():
 
 
 def test_a_large_batch_is_converted_in_steps():
-    sizes = [10] * (STEP_ITEMS + 5) + [RUN_BYTES + 1, 100, 20_000, RUN_BYTES - 20, 0]
+    sizes = [10] * (STEP_ITEMS + 5) + [CHUNK_BYTES + 1, 100, 20_000, CHUNK_BYTES - 20, 0]
     records = [(NOW_MS + n // 100, b"%d" % n, bytes(size), []) for n, size in enumerate(sizes)]
     data = sent(records, "lz4")
     steps = list(KafkaBatchDecoder(data, parse_header(data)).steps(1 << 20))
     assert len(steps) > 3
-    assert max(steps) < 2 * RUN_BYTES
+    assert max(steps) < 2 * CHUNK_BYTES
     assert round_trip(records, "lz4") == records
     assert len(list(MemoryRecords(fetched(stored(data), len(records))))) == 2
 

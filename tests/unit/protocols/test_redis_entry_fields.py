@@ -11,7 +11,7 @@ from node.base.records.batches import batch_of
 from node.base.records.ingest import BatchLimits, ingest
 from node.base.work.steps import completed
 from node.partition.redis_groups.ids import ids_of
-from node.partition.redis_streams.ids import id_text, pack_runs
+from node.partition.redis_streams.ids import id_text, pack_ranges
 from node.protocols.redis import entry_fields
 from node.protocols.redis.entry_fields import (
     converted_fields,
@@ -68,7 +68,7 @@ def test_a_page_is_encoded_like_each_of_its_entries(name):
         ids = range((6 << 64) - 200, (6 << 64) - 200 + len(records))
         entries = zip(map(id_text, ids), map(fields_of, records), strict=True)
         expected = [b"".join(encode(list(entry), 2)) for entry in entries]
-        page = EntryPage(records=records, id_runs=pack_runs(ids))
+        page = EntryPage(records=records, id_runs=pack_ranges(ids))
         assert completed(entry_replies(page)) == expected
 
 
@@ -124,9 +124,9 @@ def test_a_record_that_contradicts_its_protocol_data_is_read_as_a_plain_one(form
 
 @pytest.mark.parametrize("window", [12, 13, 1_000])
 def test_steps_give_the_same_records_and_fields_wherever_they_end(window, monkeypatch):
-    monkeypatch.setattr(entry_fields, "_RUN_BYTES", window)
+    monkeypatch.setattr(entry_fields, "_CHUNK_BYTES", window)
     monkeypatch.setattr(entry_fields, "_TEXT_BYTES", window)
-    monkeypatch.setattr(entry_fields, "_RUN_FIELDS", 2)
+    monkeypatch.setattr(entry_fields, "_CHUNK_FIELDS", 2)
     random, texts = Random(window), [*WORDS[2:7], b"\0", b"\1", b"\\u0041", "ä€".encode()]
     for _ in range(300):
         words = random.choice([texts, texts, WORDS])

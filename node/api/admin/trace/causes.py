@@ -1,6 +1,6 @@
 """Explains why a record has left its partition or a subscription.
 
-Accounts remember recent removals as *runs* of offsets with one cause. For an older record, the text
+Accounts remember recent removals as ranges of offsets with one cause. For an older record, the text
 lists the possible causes.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from cluster import features
-from node.partition.accounts.account import Account, Cause, RemovedRun
+from node.partition.accounts.account import Account, Cause, RemovedRange
 from node.partition.partition import Partition
 from quorumq.v1 import admin_pb2 as pb
 
@@ -39,8 +39,8 @@ _CIRCUMSTANCES = {
 def deleter_of(machine: Partition, offset: int) -> str:
     """Returns the words that follow "The record was deleted by"."""
     deletions = machine.accounts.deletions
-    if (run := deletions.find(offset)) is not None:
-        return f"{_DELETERS[run.cause]} {_when(run)}"
+    if (removed := deletions.find(offset)) is not None:
+        return f"{_DELETERS[removed.cause]} {_when(removed)}"
     is_known = machine.machine_version >= features.ACCOUNTS and offset >= deletions.complete_from
     causes = ["retention"]
     if machine.compacted.bits(offset, 1):
@@ -54,13 +54,15 @@ def deleter_of(machine: Partition, offset: int) -> str:
     return alternatives(causes)
 
 
-def explain_removal(delivery: pb.DeliveryTrace, account: Account | None) -> RemovedRun | None:
+def explain_removal(delivery: pb.DeliveryTrace, account: Account | None) -> RemovedRange | None:
     """Adds the cause for which the subscription has lost the record, if that is remembered."""
-    run = None if account is None else account.history.find(delivery.offset)
-    if run is not None:
-        delivery.MergeFrom(pb.DeliveryTrace(removal_cause=f"REMOVAL_CAUSE_{run.cause.name}"))
-        delivery.notes.append(f"It was {outcome(run.cause, run.is_dead_letter)}, {_when(run)}.")
-    return run
+    removed = None if account is None else account.history.find(delivery.offset)
+    if removed is not None:
+        delivery.MergeFrom(pb.DeliveryTrace(removal_cause=f"REMOVAL_CAUSE_{removed.cause.name}"))
+        delivery.notes.append(
+            f"It was {outcome(removed.cause, removed.is_dead_letter)}, {_when(removed)}."
+        )
+    return removed
 
 
 def is_covered(account: Account | None, offset: int) -> bool:
@@ -77,9 +79,9 @@ def alternatives(words: list[str]) -> str:
     return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} or {words[-1]}"
 
 
-def _when(run: RemovedRun) -> str:
+def _when(removed: RemovedRange) -> str:
     first, last = (
         f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-        for at_ms in (run.first_at_ms, run.last_at_ms)
+        for at_ms in (removed.first_at_ms, removed.last_at_ms)
     )
     return f"at {last}" if first == last else f"between {first} and {last}"

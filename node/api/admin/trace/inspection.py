@@ -310,12 +310,12 @@ class Inspection:
         """Adds how the record has left the subscription. Returns False if that is unknown."""
         delivery = inspected.delivery
         machine = self.local.store.machine
-        run = explain_removal(delivery, account)
-        is_known = run is not None or is_covered(account, self.offset)
+        removed = explain_removal(delivery, account)
+        is_known = removed is not None or is_covered(account, self.offset)
         if queue is not None and queue.dead_letters.given_up_records:
-            is_letter = run is not None and run.is_dead_letter
+            is_letter = removed is not None and removed.is_dead_letter
             inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
-        if account is not None and is_known and run is None:
+        if account is not None and is_known and removed is None:
             ends = ["acknowledged"]
             if may_be_filtered and account.filtered:
                 ends.append("excluded by a filter")

@@ -1,7 +1,7 @@
 """Explains why a record waits: for its time, its key, a consumer or an open transaction.
 
 TraceRecord shows these reasons. A queue reads its partition with a cursor, and keeps the records
-that it has passed but not leased in `Waiting` rows, each for a run of offsets with one history.
+that it has passed but not leased in `Waiting` rows, each for a range of offsets with one history.
 """
 
 from __future__ import annotations

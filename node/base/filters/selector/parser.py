@@ -192,7 +192,7 @@ class Parser(TokenReader):
     def _operand(self) -> Expression:
         """Parses any signs, and then an atom, an expression in parentheses, or NOT and an operand.
 
-        A run of signs becomes one closure, because a selector can have thousands of them.
+        A sequence of signs becomes one closure, because a selector can have thousands of them.
         """
         outer_nesting = self._nesting
         negations = 0

@@ -162,7 +162,8 @@ class ConsumerTable:
             for consumer in self.opening:
                 if consumer.session.session_id in sessions.numbers:
                     continue
-                # A run of one key must wait until this update has classified the newest records.
+                # A pull with `key_runs` must wait until this update has classified the newest
+                # records.
                 is_pull = not consumer.session.session_timeout_ms
                 if is_pull and not (consumer.session.key_runs or consumer.detached):
                     pulls.append((consumer, consumer.phase))

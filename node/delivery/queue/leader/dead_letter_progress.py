@@ -20,7 +20,7 @@ from cluster import features
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
-from node.partition.offset_bits import first_bit, ranges_of, run_bits
+from node.partition.offset_bits import first_bit, range_bits, ranges_of
 from node.partition.queues.update import LetterCopies, LetterRoute, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
 
@@ -63,7 +63,7 @@ class DeadLetterProgress(LeaderPart):
         self._moved_below = first_number + ended.bit_length()
         self._discarded = _column(first_number, dropped)
         skipped = first_bit(ended)
-        not_ended = run_bits(skipped, ended.bit_length() - skipped) ^ ended
+        not_ended = range_bits(skipped, ended.bit_length() - skipped) ^ ended
         self._waiting = _column(first_number, not_ended)
         if self._queue.dead_letters.first_number < first_number + skipped:
             self._waiting = (0, first_number + skipped, *self._waiting)

@@ -30,7 +30,7 @@ from node.delivery.queue.leader.supply import SupplyWatcher
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_sizes import leased_batch
 from node.log.read.request import record_skipped
-from node.partition.offset_bits import first_bit, runs
+from node.partition.offset_bits import first_bit, inclusive_ranges
 from node.partition.queues.rows import Lease, SessionPresence
 from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_bytes
@@ -361,7 +361,7 @@ class AttachedPartition:
         if lease.expires_at_ms and replica.leader_term:
             now = replica.stamp()
             delivery.lease_expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
-        leased = list(runs(lease.base_offset, lease.bits))
+        leased = list(inclusive_ranges(lease.base_offset, lease.bits))
         base_offset, batch = leased_batch(lease, leased, stored, reader, consumer.limits)
         if history.delivery_count == 1:
             replica.count_delivery(stored)

@@ -24,7 +24,7 @@ from node.base.work.budget import (
     ROW_US,
     WorkBudget,
 )
-from node.partition.offset_bits import first_bit, offsets_of, run_bits
+from node.partition.offset_bits import first_bit, offsets_of, range_bits
 from node.store.replica.rows import row_columns, row_features
 from node.store.replica.store import PartitionStore
 from node.store.storage.record_index import RecordRow
@@ -195,7 +195,7 @@ class BatchReader:
             before = bits
             for stored in self.scan(base_offset + first_bit(bits)):
                 end = stored.next_offset - base_offset
-                if share := bits & run_bits(0, end):
+                if share := bits & range_bits(0, end):
                     yield stored, share
                     bits ^= share
                 if not bits or first_bit(bits) - end > _SEEK_BATCHES * stored.record_count:
@@ -292,7 +292,7 @@ class BatchReader:
         bits = matches.bits.get(pattern, 0)
         end = min(end, matches.end)
         # Match this one pattern where the trie gave up.
-        for delta in offsets_of(0, matches.undecided & run_bits(first, end - first)):
+        for delta in offsets_of(0, matches.undecided & range_bits(first, end - first)):
             subject = records[delta].subject
             if matches_subject(pattern, subject):
                 bits |= 1 << delta

@@ -99,22 +99,22 @@ def record_sizes(batch: bytes) -> list[int]:
 
 def leased_batch(
     lease: Lease,
-    runs: list[tuple[int, int]],
+    ranges: list[tuple[int, int]],
     row: RecordRow,
     reader: BatchReader,
     limits: ReceiveLimits,
 ) -> tuple[int, bytes]:
     """Returns the base offset and the batch to send. That is the whole stored batch if at least
-    half of its records are leased, and otherwise only the lease's `runs` of offsets."""
+    half of its records are leased, and otherwise only the lease's `ranges` of offsets."""
     base_offset = row.base_offset
     is_whole = 2 * lease.bits.bit_count() >= row.record_count
     batch = reader.batch(row) if is_whole else b""
     if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
         batch = decompressed(batch)
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
-        spans = [range(first - base_offset, last + 1 - base_offset) for first, last in runs]
+        spans = [range(first - base_offset, last + 1 - base_offset) for first, last in ranges]
         batch = reader.select(row, spans[0] if len(spans) == 1 else list(chain(*spans)))
-        base_offset, _ = runs[0]
+        base_offset, _ = ranges[0]
     if len(batch) >= LARGE_BYTES:
         reader.budget.spend(len(batch) // BYTES_PER_US)
     return base_offset, batch

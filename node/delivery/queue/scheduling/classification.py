@@ -32,7 +32,7 @@ from node.delivery.queue.scheduling.terms import priorities_of, priority_max, pr
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.log.redis_streams.index import row_ids
 from node.partition.commands import ADDRESSED
-from node.partition.offset_bits import bits_at, offsets_of, run_bits
+from node.partition.offset_bits import bits_at, offsets_of, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting
 from node.partition.queues.update import RecordGroup, Sorting
@@ -293,11 +293,11 @@ class Classifier:
                     last = Classification(position)
                     spans.append(last)
                 else:  # one command may span the gaps of compaction, which can be very many
-                    last.unwanted_bits |= run_bits(last.count, gap)
+                    last.unwanted_bits |= range_bits(last.count, gap)
                     last.count += gap
                 wanted, count = self._filter(stored, position - stored.base_offset, count)
                 wanted &= ~machine.compacted.bits(position, count)
-                last.unwanted_bits |= (run_bits(0, count) ^ wanted) << last.count
+                last.unwanted_bits |= (range_bits(0, count) ^ wanted) << last.count
                 if wanted:
                     self._group(last, stored, wanted << last.count, now_ms)
                 last.count += count
@@ -324,7 +324,7 @@ class Classifier:
             return []
         span = Classification(first, end - first)
         span.unwanted_bits = machine.compacted.bits(first, span.count)
-        if wanted := run_bits(0, span.count) ^ span.unwanted_bits:
+        if wanted := range_bits(0, span.count) ^ span.unwanted_bits:
             self._add_plain(span, wanted)
         return [self._sorting(span, now_ms)]
 
@@ -375,7 +375,7 @@ class Classifier:
         examined."""
         reader = self._reader
         settings = self._settings
-        wanted = run_bits(0, count)
+        wanted = range_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
             named = reader.columns(stored).subscription_id
             is_own = reader.store.machine.mirror.addressee(named) == self._queue.subscription_id
@@ -385,7 +385,7 @@ class Classifier:
         if settings.subject_filter:
             matches, end = reader.match(stored, settings.subject_filter, first, first + count)
             count = end - first
-            wanted = matches >> first & run_bits(0, count)
+            wanted = matches >> first & range_bits(0, count)
         if wanted and settings.filter:
             wanted, count = self._apply_filter(stored, first, wanted, count)
         if wanted and settings.selector:
@@ -409,7 +409,7 @@ class Classifier:
                 wanted ^= 1 << delta
             budget.spend(values.spent_us)
             if not has_time():
-                return wanted & run_bits(0, delta + 1), delta + 1
+                return wanted & range_bits(0, delta + 1), delta + 1
         return wanted, count
 
     def _skipped_by_group(self, stored: RecordRow, first: int) -> int:
@@ -439,14 +439,14 @@ class Classifier:
                 while True:
                     budget.spend(next(steps))
                     if not has_time():
-                        return wanted & run_bits(0, delta), delta
+                        return wanted & range_bits(0, delta), delta
             except StopIteration as verdict:
                 if not verdict.value:
                     wanted ^= 1 << delta
             self._deciding = None
             budget.spend(cost_us)
             if not has_time():
-                return wanted & run_bits(0, delta + 1), delta + 1
+                return wanted & range_bits(0, delta + 1), delta + 1
         return wanted, count
 
     @property

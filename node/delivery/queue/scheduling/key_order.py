@@ -2,8 +2,8 @@
 
 A key is blocked while one of its records is leased or waits for a retry. A record whose
 acknowledgement is prepared in a transaction counts as leased. A record that was produced with a
-delay takes its place by offset when it is due, and blocks nothing before. A pull may ask for a run
-of consecutive records of a key. A record that returns from a run is delivered again once no earlier
+delay takes its place by offset when it is due, and blocks nothing before. A pull may ask for
+several consecutive records of a key. If one of them returns, it is delivered again once no earlier
 one is left, even while later ones are leased. All others wait until none is leased.
 
 The index has one entry for each group: the records of one key in one waiting row, as bits. A

@@ -141,7 +141,7 @@ def waits_until_ms(
 
     With an attempt limit, only a first delivery may wait, so a record loses at most one attempt.
     """
-    if settings.failed_attempts_max and any(run.delivery_count > 1 for run in delivery.ranges):
+    if settings.failed_attempts_max and any(one.delivery_count > 1 for one in delivery.ranges):
         return 0
     appended_ms = delivery.append_time_ms
     rules = settings.rules

@@ -26,7 +26,7 @@ from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms
-from node.partition.offset_bits import first_bit, lowest, run_bits, runs
+from node.partition.offset_bits import first_bit, inclusive_ranges, lowest, range_bits
 from node.partition.queues.rows import Waiting, within
 from node.partition.queues.update import Eviction, GrantsAhead, Selection
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -95,7 +95,7 @@ class LeaseBuilder:
     def lease_new(self, stored: RecordRow, first: int, removed: int, terms: LeaseTerms) -> int:
         """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
         covers, or 0 if the first record is too large."""
-        offered = run_bits(0, stored.next_offset - first) ^ removed
+        offered = range_bits(0, stored.next_offset - first) ^ removed
         bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
         if bits:
             session, lease_ms = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
@@ -121,7 +121,7 @@ class LeaseBuilder:
     ) -> int:
         """Leases as many of the lowest offered bits as the consumer can take, and returns them."""
         first = row.base_offset + first_bit(offered)
-        offered &= run_bits(0, stored.next_offset - row.base_offset)
+        offered &= range_bits(0, stored.next_offset - row.base_offset)
         bits, size_bytes = self._fit(consumer, stored, row.base_offset, offered)
         if not bits:
             return 0
@@ -193,9 +193,9 @@ class LeaseBuilder:
         if fits_whole(batch_bytes, stored.record_count, limits):
             bits = lowest(bits, count)
         else:
-            first, last = next(runs(base_offset, bits))
+            first, last = next(inclusive_ranges(base_offset, bits))
             count = self.sizes.fitting(stored, first, min(count, last - first + 1), limits)
-            bits = run_bits(first - base_offset, count)
+            bits = range_bits(first - base_offset, count)
         return bits, bits.bit_count() * batch_bytes // stored.record_count
 
     def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:

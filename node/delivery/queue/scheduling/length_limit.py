@@ -221,7 +221,7 @@ class LengthLimit:
             rules = _with_room_for_one(rules, sizes[0])
         overflow = self._overflow(sizes, rules, waiting)
         if overflow is not None and append.dedup_ids:
-            return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
+            return Overflow(1, 0)  # Nothing is refused yet: the sender offers each part by itself.
         if overflow is not None and not is_plain:
             if (indexes := self._ready_indexes(append, settings)) is None:
                 return False
@@ -354,7 +354,7 @@ def _among(overflow: Overflow | None, indexes: Sequence[int]) -> Overflow | None
         return None
     if fitting := indexes[overflow.fitting]:
         return Overflow(fitting, 0)
-    # Only the unbroken run of ready records at the start of the batch is refused.
+    # Only the unbroken sequence of ready records at the start of the batch is refused.
     refused = sum(index == n for n, index in enumerate(indexes[: overflow.refused]))
     return Overflow(0, refused)
 

@@ -2,8 +2,8 @@
 
 The state machine counts only records, so a leader reads the sizes from the batches. The queue's
 *cursor* is the first offset that it has not examined. Ready records below it are in waiting *rows*.
-Bit n of a row's `bits` stands for the offset `base_offset + n`, and `runs` yields the first and the
-last bit of each sequence of set bits.
+Bit n of a row's `bits` stands for the offset `base_offset + n`, and `inclusive_ranges` yields the
+first and the last bit of each sequence of set bits.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from node.base.records.compression import COMPRESSED
 from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.partition.offset_bits import run_bits, runs
+from node.partition.offset_bits import inclusive_ranges, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Row
 from node.partition.queues.tables import WaitingChanges
@@ -26,7 +26,7 @@ from node.store.replica.rows import row_features
 from node.store.storage.record_index import RecordRow
 from quorumq.v1.records_pb2 import Record
 
-_RUN_RECORDS_MAX = 4_096
+_RANGE_RECORDS_MAX = 4_096
 AWAITED_US_MAX = 100_000  # the work after which a measurement continues in the background
 
 
@@ -51,8 +51,8 @@ class ReadyBytes:
         # By row id: the row as it was measured, and one size for each of its set bits, in order.
         self._rows: dict[int, tuple[Row, array[int]]] = {}
         self.in_rows = 0
-        # Runs of batches from the cursor on, as (base offset, sums). sums[n] is the size of the
-        # run's first n records, so there is one more sum than there are records.
+        # Ranges of batches from the cursor on, as (base offset, sums). sums[n] is the size of the
+        # range's first n records, so there is one more sum than there are records.
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = 0
         self._scanned_to = 0
@@ -80,7 +80,7 @@ class ReadyBytes:
     def sizes(self, row_id: int, bits: int) -> Iterator[int]:
         """Yields the sizes of these records of a row, in order."""
         row, sizes = self._rows[row_id]
-        for first, last in runs(0, bits):
+        for first, last in inclusive_ranges(0, bits):
             at = _size_index(row.bits, first)
             yield from sizes[at : at + last - first + 1]
 
@@ -123,7 +123,7 @@ class ReadyBytes:
             sizes = [len(record.value) for record in self._records(stored)]
             reader.budget.spend(RECORD_US * stored.record_count)
             is_adjacent = ahead and stored.base_offset == self._scanned_to
-            if not is_adjacent or len(ahead[-1][1]) > _RUN_RECORDS_MAX:
+            if not is_adjacent or len(ahead[-1][1]) > _RANGE_RECORDS_MAX:
                 ahead.append((stored.base_offset, array("Q", [0])))
             _, sums = ahead[-1]
             sums.extend(accumulate(sizes, initial=sums.pop()))
@@ -173,7 +173,7 @@ class ReadyBytes:
         bytes_change = 0
 
         # Remove from the end, so that the indexes of the earlier sizes stay valid.
-        for first, last in reversed(list(runs(0, old_bits & ~row.bits))):
+        for first, last in reversed(list(inclusive_ranges(0, old_bits & ~row.bits))):
             at = _size_index(old_bits, first)
             bytes_change -= sum(sizes[at : at + last - first + 1])
             del sizes[at : at + last - first + 1]
@@ -181,16 +181,16 @@ class ReadyBytes:
         unread = row.bits & ~old_bits
         # With `is_local`, offloaded records get the size 0 without being read.
         offloaded_count = min(max(0, self._measured_from - row.base_offset), unread.bit_length())
-        for first, last in runs(0, unread & run_bits(0, offloaded_count)):
+        for first, last in inclusive_ranges(0, unread & range_bits(0, offloaded_count)):
             at = _size_index(row.bits, first)
             sizes[at:at] = array("I", [0]) * (last - first + 1)
-        unread &= ~run_bits(0, offloaded_count)
+        unread &= ~range_bits(0, offloaded_count)
 
         try:
             for stored, batch_bits in self._reader.split(row.base_offset, unread):
                 records = self._records(stored)
                 shift = row.base_offset - stored.base_offset
-                for first, last in runs(0, batch_bits):
+                for first, last in inclusive_ranges(0, batch_bits):
                     deltas = range(first + shift, last + shift + 1)
                     added = array("I", (len(records[delta].value) for delta in deltas))
                     at = _size_index(row.bits, first)
@@ -256,4 +256,4 @@ class UnstableBytes:
 
 def _size_index(bits: int, delta: int) -> int:
     """Returns how many bits are set below `delta`, which is that record's index in the sizes."""
-    return (bits & run_bits(0, delta)).bit_count()
+    return (bits & range_bits(0, delta)).bit_count()

@@ -50,7 +50,7 @@ from node.delivery.queue.targeting.targeting import Targeting
 from node.log.produce.overflow import Overflow
 from node.log.read.request import ReceiveLimits
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
-from node.partition.offset_bits import first_bit, lowest, run_bits
+from node.partition.offset_bits import first_bit, lowest, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, within
 from node.partition.queues.update import (
@@ -744,12 +744,12 @@ class LeaseScheduler:
                     ready.take(row_id, alone)
                 consumer.allow(Allow())
                 continue
-            takes_run = backlog.key_order is not None and consumer.session.key_runs
-            offered = lowest(bits, 1 if takes_run else records_max)
-            if takes_run and leases.lease_to(consumer, stored, row_id, row, offered):
+            takes_same_key = backlog.key_order is not None and consumer.session.key_runs
+            offered = lowest(bits, 1 if takes_same_key else records_max)
+            if takes_same_key and leases.lease_to(consumer, stored, row_id, row, offered):
                 ready.take(row_id, offered)
-                with suppress(NotCached):  # The run ends there.
-                    self._lease_run(leases, consumer, row_id, offset)
+                with suppress(NotCached):  # The key's later records have to wait.
+                    self._lease_same_key(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
             else:
@@ -780,7 +780,9 @@ class LeaseScheduler:
             stored = self._reader.find(row.base_offset + first_bit(bits))
             if self.groups.detect_in(stored):
                 return
-            offered = lowest(bits, records_max) & run_bits(0, stored.next_offset - row.base_offset)
+            offered = lowest(bits, records_max) & range_bits(
+                0, stored.next_offset - row.base_offset
+            )
             leased = leases.lease_reserves(
                 reserves, stored, row_id, row.base_offset, offered, row.history.priority
             )
@@ -796,7 +798,7 @@ class LeaseScheduler:
         for stored in self._reader.scan(position):
             if stored.base_offset > position or self.backlog.classifier.detect_need_for(stored):
                 break
-            offered = run_bits(0, stored.next_offset - position)
+            offered = range_bits(0, stored.next_offset - position)
             leased = leases.lease_reserves(reserves, stored, 0, position, offered, priority)
             count = leased.bit_count()
             position += count
@@ -805,7 +807,7 @@ class LeaseScheduler:
                 break
         return position
 
-    def _lease_run(
+    def _lease_same_key(
         self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int
     ) -> None:
         """Leases the records that follow `head` in its key, up to the first that has to wait."""

@@ -14,7 +14,7 @@ reports none, so a fetcher that has met a backlog sends a *refill*: a pull that 
 settlement, and shares that log entry.
 
 The consumer settles records by their offsets alone. The fetcher remembers the lease of each offset
-(held_runs.py), so its settlements are fenced like any others, and work through leader changes.
+(held_ranges.py), so its settlements are fenced like any others, and work through leader changes.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
 from node.base.work.steps import in_turns
 from node.delivery.queue.session.demand import DemandPool
-from node.delivery.queue.session.held_runs import (
+from node.delivery.queue.session.held_ranges import (
     Disposal,
-    HeldRun,
-    HeldRuns,
+    HeldRange,
+    HeldRanges,
     OffsetSettlement,
     Taken,
     cut_from,
@@ -60,7 +60,7 @@ from node.v1 import wire_pb2 as wire
 
 T = TypeVar("T")
 
-HELD_RUNS_MAX = 10_000  # A fetcher that holds this many is leased no more.
+HELD_RANGES_MAX = 10_000  # A fetcher that holds this many is leased no more.
 LEASED_PARTITIONS_MAX = 32  # in one fetch
 LEASING_MAX = 32  # fetches of a node that hold records in memory
 _SETTLE_TIMEOUT_S = 10.0
@@ -82,7 +82,7 @@ class FetchSource:
     subscription_id: str
     partition: int
     lease_ms: int
-    held: HeldRuns = field(default_factory=HeldRuns)
+    held: HeldRanges = field(default_factory=HeldRanges)
     error: RequestRefused | None = None  # The owner clears it when it has reported it.
     is_taken_over: bool = False  # Earlier fetchers of the consumer hold none of its records.
     probe_at: float = 0.0  # the loop time from which the next probe is due
@@ -216,8 +216,8 @@ class QueueFetcher:
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._forget_expired(now)
-        held_runs = sum(len(source.held) for source in self._holding)
-        records = min(limits.records_max, RECORDS_MAX) if held_runs < HELD_RUNS_MAX else 0
+        held_ranges = sum(len(source.held) for source in self._holding)
+        records = min(limits.records_max, RECORDS_MAX) if held_ranges < HELD_RANGES_MAX else 0
         with ExitStack() as joined:
             waiters = await self._join_pools(sources, joined)
             if self._probing is None:
@@ -319,7 +319,7 @@ class QueueFetcher:
         """Releases the records from each end offset on, and removes them from the deliveries."""
         unsent = {}
         for source, deliveries in leased.items():
-            cut = [run for delivery in deliveries for run in cut_from(delivery, ends[source])]
+            cut = [one for delivery in deliveries for one in cut_from(delivery, ends[source])]
             deliveries[:] = [delivery for delivery in deliveries if delivery.ranges]
             source.was_left_out = not deliveries
             if cut:
@@ -359,7 +359,7 @@ class QueueFetcher:
         for delivery in deliveries:
             self._holding[source] = None
             for leased in delivery.ranges:
-                source.held.add(HeldRun(leased.first, leased.last, delivery.lease_id, until))
+                source.held.add(HeldRange(leased.first, leased.last, delivery.lease_id, until))
                 records += leased.last - leased.first + 1
         return records
 
@@ -439,11 +439,11 @@ class QueueFetcher:
         await self.settling.forward(source.topic, plan, Deadline(_SETTLE_TIMEOUT_S))
         if plan.error is not None or request.extended:
             renewed_until = asyncio.get_running_loop().time() + source.lease_ms / 1000
-            for run, disposal in taken:
+            for held, disposal in taken:
                 if disposal is Disposal.RENEW:
-                    source.held.restore(run._replace(until=renewed_until))
+                    source.held.restore(held._replace(until=renewed_until))
                 elif plan.error is not None:  # The consumer may try again.
-                    source.held.restore(run)
+                    source.held.restore(held)
             self._holding[source] = None
         if plan.error is not None:
             return plan.error
@@ -459,7 +459,7 @@ class QueueFetcher:
         self._holding = {}
 
         async def release(source: FetchSource) -> None:
-            taken = [(run, Disposal.RELEASE) for run in source.held]
+            taken = [(held, Disposal.RELEASE) for held in source.held]
             await self._forward(source, taken, is_interrupted=is_interrupted)
 
         return self._start(ask_all(holding, release), "release") if holding else None

@@ -38,7 +38,7 @@ from node.delivery.queue.session.long_poll import LongPoll
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.selectors import check_selector
 from node.log.read.request import accepts_zstd, check_message_bytes, record_skipped
-from node.partition.offset_bits import runs
+from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.lease_deadlines import overdue
 from node.partition.queues.update import EXPIRE_NOW
 from node.store.metadata.partition_router import PartitionRouter
@@ -422,7 +422,7 @@ class PullService:
                 if bits := overdue(lease, until_ms - 1):
                     # Records that were extended further keep their deadlines.
                     if bits != lease.bits:
-                        for first, last in runs(lease.base_offset, bits):
+                        for first, last in inclusive_ranges(lease.base_offset, bits):
                             settle.extended_ranges.extend((entry, first, last - first + 1))
                     settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
@@ -586,7 +586,7 @@ def _count_leased(leader: QueueLeader, answer: own.PullPartitionResponse) -> int
 def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsumer:
     pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
-        # Otherwise a run would end before the newest records of its key.
+        # Otherwise the pull would miss the newest records of its key.
         leader.scheduler.is_classifying_all = True
     leader.attach(pull)
     leader.supply.pulls.add(pull)

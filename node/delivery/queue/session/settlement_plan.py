@@ -235,8 +235,8 @@ def _add_to_round(
                 entry = len(request.extended) // _EXTENDED_WIDTH
                 if settlement.extend.reclaim:
                     request.reclaims.append(entry)
-                for run in _checked_ranges(settlement, name):
-                    request.extended_ranges.extend((entry, *run))
+                for offset_range in _checked_ranges(settlement, name):
+                    request.extended_ranges.extend((entry, *offset_range))
                 request.extended.extend((lease_id, *arguments))
             case "release" | "retry":
                 entry = len(request.returned) // _RETURNED_WIDTH

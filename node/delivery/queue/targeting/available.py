@@ -15,7 +15,7 @@ from itertools import islice
 
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.delivery.queue.targeting.equality_index import EqualityIndex
-from node.partition.offset_bits import first_bit, lowest, run_bits
+from node.partition.offset_bits import first_bit, lowest, range_bits
 from node.partition.queues.rows import Waiting
 
 BLOCK_OFFSETS = 4_096
@@ -98,7 +98,7 @@ class AvailableRows:
                 row_bits = self.bits[row_id]
                 shift = self.rows[row_id].base_offset - first  # A row may begin before the block.
                 bits |= row_bits << shift if shift > 0 else row_bits >> -shift
-            bits = self.block_bits[block] = bits & run_bits(0, BLOCK_OFFSETS)
+            bits = self.block_bits[block] = bits & range_bits(0, BLOCK_OFFSETS)
             self.equalities.prune(block, bits.bit_count())
         return bits
 

@@ -36,7 +36,7 @@ from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.groups import MessageGroups
 from node.delivery.queue.targeting.scan import SelectorScan, records_from
 from node.log.read.request import ReceiveLimits
-from node.partition.offset_bits import first_bit, lowest, run_bits
+from node.partition.offset_bits import first_bit, lowest, range_bits
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import Waiting, below
 
@@ -427,7 +427,7 @@ class Targeting:
         if groups is None and self.keys.detect_in(stored):
             return False  # The next update keeps track of groups.
         is_fair = self._lanes(consumer)[0] is self._fair
-        in_batch = run_bits(0, stored.next_offset - row.base_offset)
+        in_batch = range_bits(0, stored.next_offset - row.base_offset)
         offered = self._offer(consumer, head, row) & in_batch
         if scan is not None and len(scan.consumers) > 1:
             offered = lowest(offered, _share_of(scan, shares) * consumer.rotation.weight)

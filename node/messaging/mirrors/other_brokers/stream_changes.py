@@ -19,7 +19,7 @@ from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
 from node.log.redis_streams.pages import fill_between
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import bits_at, runs
+from node.partition.offset_bits import bits_at, inclusive_ranges
 from node.partition.redis_groups.chunk import Pending
 from node.partition.redis_groups.consumers import Consumer
 from node.partition.redis_groups.group import StreamGroup
@@ -110,7 +110,7 @@ async def _compare_entries(store: PartitionStore, entries: pb.SourceEntries) -> 
         change.removed.extend((0, first_kept))
     # A deleted entry that is still pending needs an offset, so it is added and removed at once.
     if vacant := list(entries.vacant_places):
-        for first, last in runs(machine.next_offset, bits_at(vacant, vacant[-1] + 1)):
+        for first, last in inclusive_ranges(machine.next_offset, bits_at(vacant, vacant[-1] + 1)):
             change.removed.extend((first, last + 1))
     has_same_head = step_of(machine) > 0 and entries.head == head_of(machine)
     if has_same_head and not entries.batch and not change.removed:

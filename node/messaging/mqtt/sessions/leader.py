@@ -34,7 +34,7 @@ from node.messaging.mqtt.sessions.flow_control import SessionFlowControl
 from node.messaging.mqtt.sessions.names import serves_mqtt
 from node.partition.commands import ChangeMqttSession, CommandRefused
 from node.partition.mqtt_session import CONNECTED, ENDED, OFFLINE
-from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, run_bits
+from node.partition.offset_bits import BLOCK_OFFSETS, first_bit, range_bits
 from node.partition.queues.queue import Queue
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.queues import settings_with_policies
@@ -438,7 +438,7 @@ def _first_unsettled(queue: Queue, offset: int) -> int:
     offset = max(offset, queue.settled.floor)
     while offset < queue.cursor:
         number, shift = divmod(offset, BLOCK_OFFSETS)
-        if unsettled := run_bits(shift, BLOCK_OFFSETS - shift) & ~queue.settled.block(number):
+        if unsettled := range_bits(shift, BLOCK_OFFSETS - shift) & ~queue.settled.block(number):
             return number * BLOCK_OFFSETS + first_bit(unsettled)
         offset = (number + 1) * BLOCK_OFFSETS
     return offset
@@ -453,7 +453,7 @@ def _add_unsettled(result: pb.MqttRecords, queue: Queue, delivery: Delivery) -> 
         result.offsets.extend(range(base, base + len(records)))
         result.records.extend(records)
         return
-    unsettled = queue.settled.unsettled(base, run_bits(0, delivery.next_offset - base))
+    unsettled = queue.settled.unsettled(base, range_bits(0, delivery.next_offset - base))
     for delta, record in zip(offset_deltas_of(delivery.batch), records, strict=True):
         is_unsettled = (unsettled >> delta) & 1
         if is_unsettled and base + delta not in queue.cancelled:

@@ -25,7 +25,7 @@ class RedrivenRecords:
     the count is too low until a later scan has caught up."""
 
     def __init__(self) -> None:
-        self._runs: list[range] = []
+        self._ranges: list[range] = []
         self._scanned_to = 0
 
     async def scan(self, store: PartitionStore) -> None:
@@ -42,10 +42,11 @@ class RedrivenRecords:
 
     def count(self, store: PartitionStore) -> int:
         machine = store.machine
-        self._runs = [run for run in self._runs if run.stop > machine.first_offset]
-        runs = [*self._runs, machine.redrives.last_returned]
+        self._ranges = [span for span in self._ranges if span.stop > machine.first_offset]
+        ranges = [*self._ranges, machine.redrives.last_returned]
         return sum(
-            machine.count_records(run.start, min(run.stop, machine.stable_offset)) for run in runs
+            machine.count_records(span.start, min(span.stop, machine.stable_offset))
+            for span in ranges
         )
 
     def _scan_some(self, store: PartitionStore, end: int) -> None:
@@ -60,7 +61,7 @@ class RedrivenRecords:
         for row in rows:
             if row.base_offset < end and row_features(row) & ADDRESSED:
                 first = row.base_offset
-                if self._runs and self._runs[-1].stop == first:
-                    first = self._runs.pop().start
-                self._runs.append(range(first, row.next_offset))
+                if self._ranges and self._ranges[-1].stop == first:
+                    first = self._ranges.pop().start
+                self._ranges.append(range(first, row.next_offset))
         self._scanned_to = min(rows[-1].next_offset, end) if rows else end

@@ -55,7 +55,7 @@ class HeldMessage:
 
 
 @dataclass(slots=True, eq=False)
-class SpilledRun:
+class SpilledRange:
     """Stands for undelivered messages that have consecutive sort keys and entries in one page, so
     that a spilled message takes no memory of its own."""
 
@@ -77,11 +77,11 @@ class SpilledRun:
 
 
 # Both kinds have `has` and `content_at`, which take the sort key of one message.
-ReadyEntry = HeldMessage | SpilledRun
+ReadyEntry = HeldMessage | SpilledRange
 
 
 class ReadySpan(NamedTuple):
-    """Describes a `HeldMessage` or a `SpilledRun` at one moment."""
+    """Describes a `HeldMessage` or a `SpilledRange` at one moment."""
 
     sort_key: int
     length: int
@@ -100,12 +100,12 @@ class ReadyMessages:
 
     def __init__(self) -> None:
         self.body_bytes = 0
-        self._count = 0  # of messages, including each one in a run
+        self._count = 0  # of messages, including each one in a range
         self._stale = 0  # the calls of `remove` since the heap was last rebuilt
         self.on_push: Callable[[int, ReadyEntry], None] | None = None
         self._heap: list[tuple[int, ReadyEntry]] = []  # (sort key, entry)
         self._arrivals: dict[int, int] = {}  # the number of messages so far, by priority
-        self._last_runs: dict[int, SpilledRun] = {}  # the runs that may grow, by priority
+        self._last_ranges: dict[int, SpilledRange] = {}  # the ranges that may grow, by priority
         # The `_arrivals` and the time of the latest `limit_expiry`.
         self._expiry_limit: tuple[dict[int, int], float] | None = None
 
@@ -139,7 +139,7 @@ class ReadyMessages:
         self._expiry_limit = dict(self._arrivals), at
 
     def head(self) -> ReadyEntry | None:
-        """Returns the first ready message, or its run if the page has to be loaded first."""
+        """Returns the first ready message, or its range if the page has to be loaded first."""
         head = self._head()
         if self._expiry_limit is not None and isinstance(head, HeldMessage):
             arrived, at = self._expiry_limit
@@ -149,7 +149,7 @@ class ReadyMessages:
         return head
 
     def _head(self) -> ReadyEntry | None:
-        """Skips stale entries, and splits the first message off a run whose page is loaded."""
+        """Skips stale entries, and splits the first message off a range whose page is loaded."""
         while self._heap:
             sort_key, head = self._heap[0]
             if head.has(sort_key):
@@ -176,18 +176,20 @@ class ReadyMessages:
             self.on_push(message.sort_key, message)
         return message
 
-    def split(self, run: SpilledRun, sort_key: int) -> HeldMessage:
-        """Gives one message of a loaded run its own entry, and those behind it another run."""
-        assert run.page.entries is not None
-        index = run.index + sort_key - run.sort_key
-        end = run.index + run.count
-        _, body_bytes, expires_at = run.page.entries[index]
-        message = HeldMessage(b"", sort_key, body_bytes, expires_at, run.page, index, is_ready=True)
-        rest = SpilledRun(run.page, index + 1, sort_key + 1, end - index - 1)
-        if run.body_bytes:
-            rest.body_bytes = sum(size for _, size, _ in run.page.entries[index + 1 : end])
-        run.count = sort_key - run.sort_key
-        run.body_bytes -= body_bytes + rest.body_bytes
+    def split(self, spilled: SpilledRange, sort_key: int) -> HeldMessage:
+        """Gives one message of a loaded range its own entry, and those behind it another range."""
+        assert spilled.page.entries is not None
+        index = spilled.index + sort_key - spilled.sort_key
+        end = spilled.index + spilled.count
+        _, body_bytes, expires_at = spilled.page.entries[index]
+        message = HeldMessage(
+            b"", sort_key, body_bytes, expires_at, spilled.page, index, is_ready=True
+        )
+        rest = SpilledRange(spilled.page, index + 1, sort_key + 1, end - index - 1)
+        if spilled.body_bytes:
+            rest.body_bytes = sum(size for _, size, _ in spilled.page.entries[index + 1 : end])
+        spilled.count = sort_key - spilled.sort_key
+        spilled.body_bytes -= body_bytes + rest.body_bytes
         parts: list[ReadyEntry] = [message, rest] if rest.count else [message]
         for part in parts:
             heapq.heappush(self._heap, (part.sort_key, part))
@@ -215,21 +217,23 @@ class ReadyMessages:
 
     def push_spilled(self, message: HeldMessage, page: SpillPage) -> None:
         """Adds a new message, which is the last entry of its page, without keeping the object."""
-        run = self._last_runs.get(page.priority)
+        spilled = self._last_ranges.get(page.priority)
         if (
-            run is None
-            or run.page is not page
-            or run.count <= 0  # It is used up, and may have left the heap.
-            or run.sort_key + run.count != message.sort_key
+            spilled is None
+            or spilled.page is not page
+            or spilled.count <= 0  # It is used up, and may have left the heap.
+            or spilled.sort_key + spilled.count != message.sort_key
         ):
-            run = self._last_runs[page.priority] = SpilledRun(page, message.index, message.sort_key)
-            heapq.heappush(self._heap, (run.sort_key, run))
-        run.count += 1
-        run.body_bytes += message.body_bytes
+            spilled = self._last_ranges[page.priority] = SpilledRange(
+                page, message.index, message.sort_key
+            )
+            heapq.heappush(self._heap, (spilled.sort_key, spilled))
+        spilled.count += 1
+        spilled.body_bytes += message.body_bytes
         self._count += 1
         self.body_bytes += message.body_bytes
         if self.on_push is not None:
-            self.on_push(message.sort_key, run)
+            self.on_push(message.sort_key, spilled)
 
     def pop(self) -> None:
         """Removes what `head` has returned."""
@@ -247,7 +251,7 @@ class ReadyMessages:
             if isinstance(entry, HeldMessage):
                 entry.is_ready = False
         self._heap = []
-        self._last_runs = {}
+        self._last_ranges = {}
         self.body_bytes = 0
         self._count = 0
         return removed

@@ -24,7 +24,7 @@ from node.messaging.queues.transient.backlog import (
     HeldMessage,
     ReadyEntry,
     ReadyMessages,
-    SpilledRun,
+    SpilledRange,
 )
 from node.messaging.queues.transient.dead_letters import DeadLetterOutbox
 from node.messaging.queues.transient.host import InMemoryQueueHost
@@ -200,7 +200,7 @@ class MemoryDispatcher:
         while (head := self.ready.head()) is not None:
             if head.page is not None and head.page.is_lost:
                 self._drop_unreadable(head)
-            elif isinstance(head, SpilledRun):
+            elif isinstance(head, SpilledRange):
                 self._storage.load(head.page)
                 return None
             else:
@@ -211,7 +211,7 @@ class MemoryDispatcher:
 
     def _drop_unreadable(self, head: ReadyEntry) -> None:
         self.ready.pop()
-        self._ledger.count_unreadable(head.count if isinstance(head, SpilledRun) else 1)
+        self._ledger.count_unreadable(head.count if isinstance(head, SpilledRange) else 1)
         self._storage.free(head)
 
     def _must_drop_overflow(self) -> bool:

@@ -10,7 +10,7 @@ from node.base.rpc.errors import RequestRefused
 from node.messaging.queues.transient.backlog import (
     HeldMessage,
     ReadyEntry,
-    SpilledRun,
+    SpilledRange,
 )
 from node.messaging.queues.transient.budget import (
     MESSAGE_OVERHEAD_BYTES,
@@ -86,7 +86,7 @@ class MessageStorage:
 
     def free(self, entry: ReadyEntry) -> None:
         """Releases the room of messages that have left the queue."""
-        if isinstance(entry, SpilledRun):
+        if isinstance(entry, SpilledRange):
             self._host.spill.release(entry.page, entry.count)
         elif entry.page is not None:
             self._host.spill.release(entry.page, 1)

@@ -2,7 +2,7 @@
 
 A consumer with a *selector* takes only matching messages. The messages of a *group* stay with one
 consumer. A consumer that *takes over* excludes all others. backlog.py explains the sort keys of
-messages and the *runs* of spilled ones.
+messages and the ranges of spilled ones.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from node.messaging.queues.transient.backlog import (
     HeldMessage,
     ReadyEntry,
     ReadyMessages,
-    SpilledRun,
+    SpilledRange,
 )
 from node.messaging.queues.transient.spill import SpillPage
 from node.partition.offset_bits import BLOCK_OFFSETS, first_bit
@@ -47,9 +47,9 @@ class _Consumer:
     is_awake: bool = False
     unsettled: int = 0
     groups: int = 0  # the number that are assigned to it
-    # A heap of (sort key, entry). For a run, the sort key is that of its next message to examine.
+    # A heap of (sort key, entry). For a range, the sort key is that of its next message to examine.
     entries: list[tuple[int, ReadyEntry]] | None = None
-    runs: set[SpilledRun] = field(default_factory=set)  # those in `entries`
+    ranges: set[SpilledRange] = field(default_factory=set)  # those in `entries`
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class TargetedConsumers:
     """Implements selectors, message groups and consumers that take over, as replicated queues do.
 
     Each consumer goes through the ready messages in their order, and forgets those that it refuses.
-    Spilled messages stay in their runs until one is chosen. `load` asks for a page, and the queue
+    Spilled messages stay in their ranges until one is chosen. `load` asks for a page, and the queue
     must call `next` again when it has arrived.
     """
 
@@ -108,7 +108,7 @@ class TargetedConsumers:
         consumer = self._consumers.pop(receiver)
         self._rotation.remove(consumer)
         consumer.entries = None
-        consumer.runs = set()
+        consumer.ranges = set()
         if was_active and consumer.takes_over and consumer.unsettled:
             self._leaving = consumer
         self._release_groups(lambda owner: owner is consumer)
@@ -230,21 +230,21 @@ class TargetedConsumers:
         """Adds a ready message to each consumer's heap, or drops a heap that is mostly stale."""
         for consumer in self._rotation:
             entries = consumer.entries
-            if entries is None or entry in consumer.runs:
+            if entries is None or entry in consumer.ranges:
                 continue
             if len(entries) > 2 * self._ready.entry_count + _STALE_MAX:
                 consumer.entries = None
                 continue
             heappush(entries, (sort_key, entry))
-            if isinstance(entry, SpilledRun):
-                consumer.runs.add(entry)
+            if isinstance(entry, SpilledRange):
+                consumer.ranges.add(entry)
 
     def _search(self, consumer: _Consumer) -> tuple[HeldMessage, Record] | None:
         """Returns the first message that the consumer accepts. It returns None if there is none, if
         a page must be loaded first, or if the work budget is spent."""
         if (entries := consumer.entries) is None:
             entries = consumer.entries = self._ready.entries()
-            consumer.runs = {one for _, one in entries if isinstance(one, SpilledRun)}
+            consumer.ranges = {one for _, one in entries if isinstance(one, SpilledRange)}
             self._work.spend(len(entries) // _LISTED_ENTRIES_PER_US)
         self._equalities.trim(len(self._ready))
         block = None
@@ -256,12 +256,12 @@ class TargetedConsumers:
                 block = sort_key // BLOCK_OFFSETS
                 excluded = consumer.indexed.excluded(block)
             self._work.spend(1)
-            if isinstance(entry, SpilledRun) and sort_key < entry.sort_key:
+            if isinstance(entry, SpilledRange) and sort_key < entry.sort_key:
                 heapreplace(entries, (entry.sort_key, entry))  # Its first messages have left.
             elif not entry.has(sort_key) or (page is not None and page.is_lost):
                 heappop(entries)  # The message has left the queue, or cannot be read.
-                if isinstance(entry, SpilledRun):
-                    consumer.runs.discard(entry)
+                if isinstance(entry, SpilledRange):
+                    consumer.ranges.discard(entry)
             elif excluded and (skipped := first_bit(~excluded >> sort_key % BLOCK_OFFSETS)):
                 # `skipped` counts the consecutive excluded sort keys from this one on.
                 if isinstance(entry, HeldMessage):

@@ -240,10 +240,10 @@ class Consuming:
             settle = partial(settle, disposition=Disposition.REJECT, cause=cause)
         elif ack_type == _EXPIRED and transaction is None:
             settle = subscription.expire
-        runs = [tags] if tags and held.is_run(tags) else [[tag] for tag in tags]
-        for run in runs:
-            settled += settle(run[-1], cumulative=len(run) > 1, first=run[0])
-            for tag in run:
+        tag_ranges = [tags] if tags and held.are_consecutive(tags) else [[tag] for tag in tags]
+        for tag_range in tag_ranges:
+            settled += settle(tag_range[-1], cumulative=len(tag_range) > 1, first=tag_range[0])
+            for tag in tag_range:
                 if transaction is None:
                     held.remove(tag)
                 else:

@@ -57,7 +57,7 @@ class HeldMessages:
         self.remove(tag)
         return tag
 
-    def is_run(self, tags: list[int]) -> bool:
+    def are_consecutive(self, tags: list[int]) -> bool:
         """Returns whether no other held message lies between these."""
         return len(tags) == 1 or tags == self._between(tags[0], tags[-1])
 

@@ -1,10 +1,10 @@
 """Turns a produced Kafka batch into exactly one batch in the stored format.
 
 Records are parsed by aiokafka's compiled reader, which trusts its input. It therefore sees only
-uncompressed runs of bounded size, under a header that is built here, and followed by a guard.
+uncompressed chunks of bounded size, under a header that is built here, and followed by a guard.
 
-A "run" is a slice of whole records of at most RUN_BYTES, or one larger record. A batch is
-decompressed, cut into runs, and each record is then encoded as a protobuf `Record`.
+A chunk has whole records of at most CHUNK_BYTES, or one larger record. A batch is
+decompressed, cut into chunks, and each record is then encoded as a protobuf `Record`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from node.protocols.kafka.batches.record_details import (
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
-RUN_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 # A step ends after this many records or headers, each of which takes as long as this many bytes.
 _STEP_ITEMS = 4_000
 _ITEM_BYTES = 32
@@ -112,10 +112,10 @@ class KafkaBatchDecoder:
         """Yields the cost of each step, as the bytes of ordinary records that take as long."""
         yield from self.decompression(bytes_max)
         encoded: list[bytes] = []
-        for run, count in _runs(self._body, self._header.record_count):
-            for part in self._transcode(run, count):
+        for chunk, count in _chunks(self._body, self._header.record_count):
+            for part in self._transcode(chunk, count):
                 encoded.append(part)
-                yield len(part) + _ITEM_BYTES * self._step_items if part else RUN_BYTES
+                yield len(part) + _ITEM_BYTES * self._step_items if part else CHUNK_BYTES
         self._body = memoryview(b"")
         codec = self._header.attributes & batch_format.CODEC_MASK
         self.batch = yield from stored_batch(encoded, self._record_count, codec)
@@ -129,7 +129,7 @@ class KafkaBatchDecoder:
             bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
         ):
             parts.append(part)
-            yield len(part) // 4 or RUN_BYTES
+            yield len(part) // 4 or CHUNK_BYTES
         self._body = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
 
     def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
@@ -154,7 +154,7 @@ class KafkaBatchDecoder:
                 yield len(record), None
 
     def _check_record(self, data: memoryview, limits: BatchLimits) -> None:
-        if len(data) > RUN_BYTES:
+        if len(data) > CHUNK_BYTES:
             _check_large_record(data)
         (encoded,) = OpaqueRecordList.FromString(b"".join(self._transcode(data, 1))).records
         size = len(encoded)
@@ -164,17 +164,17 @@ class KafkaBatchDecoder:
             text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
             raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
 
-    def _transcode(self, run: memoryview, count: int) -> Iterator[bytes]:
+    def _transcode(self, chunk: memoryview, count: int) -> Iterator[bytes]:
         """Yields the `RecordList` of the `count` records that follow those decoded so far."""
-        for encoded in self._run_steps(run, count):
+        for encoded in self._chunk_steps(chunk, count):
             yield OpaqueRecordList(records=encoded).SerializeToString() if encoded else b""
 
-    def _run_steps(self, run: memoryview, count: int) -> Iterator[list[bytes]]:
+    def _chunk_steps(self, chunk: memoryview, count: int) -> Iterator[list[bytes]]:
         """Yields the serialized records of each step."""
         attributes = self._header.attributes & batch_format.LOG_APPEND_TIME
         header = self._header._replace(attributes=attributes, record_count=count)
-        guarded = b"".join((batch_format.bare_header(header), run, _GUARD))
-        return self._read_guarded([guarded], is_large=len(run) > RUN_BYTES)
+        guarded = b"".join((batch_format.bare_header(header), chunk, _GUARD))
+        return self._read_guarded([guarded], is_large=len(chunk) > CHUNK_BYTES)
 
     def _read_guarded(self, guarded: Iterable[bytes], *, is_large: bool) -> Iterator[list[bytes]]:
         """Yields the serialized records of uncompressed batches that each end with `_GUARD`."""
@@ -271,8 +271,8 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
             yield [], []
         header = self._header  # The caller notes the codec, because it chooses the first record.
         self._header = header._replace(attributes=header.attributes & ~batch_format.CODEC_MASK)
-        for run, count in _runs(self._body, header.record_count):
-            for encoded in self._run_steps(run, count):
+        for chunk, count in _chunks(self._body, header.record_count):
+            for encoded in self._chunk_steps(chunk, count):
                 yield self._deltas[: len(encoded)], encoded
 
     def small_batch_steps(
@@ -310,13 +310,13 @@ def stored_batch(lists: Sequence[bytes], count: int, codec: int) -> Generator[in
 
 
 def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:
-    if size <= RUN_BYTES:
+    if size <= CHUNK_BYTES:
         return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
     stream = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size)
     compressed = []
     for part in parts:
-        for at in range(0, len(part), RUN_BYTES):
-            chunk = part[at : at + RUN_BYTES]
+        for at in range(0, len(part), CHUNK_BYTES):
+            chunk = part[at : at + CHUNK_BYTES]
             compressed.append(stream.compress(chunk))
             yield len(chunk) // 2
     return b"".join((*compressed, stream.flush()))
@@ -339,16 +339,16 @@ def _check_header(header: KafkaBatchHeader) -> None:
         raise invalid("a batch with a producer id needs an epoch and a sequence number")
 
 
-def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int]]:
-    """Yields runs of whole records and their counts. Only a single record exceeds RUN_BYTES."""
+def _chunks(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int]]:
+    """Yields chunks of whole records and their counts. Only a single record exceeds CHUNK_BYTES."""
     start = 0
-    while len(body) - start > RUN_BYTES:
-        end, count = _run_from(body, start, record_count)
+    while len(body) - start > CHUNK_BYTES:
+        end, count = _chunk_from(body, start, record_count)
         if not count:
             raise invalid("the batch has more records than it claims")
         if end > len(body):
             raise invalid("a record is truncated")
-        if end - start > RUN_BYTES:
+        if end - start > CHUNK_BYTES:
             _check_large_record(body[start:end])
         yield body[start:end], count
         start = end
@@ -357,10 +357,10 @@ def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int
         yield body[start:], record_count
 
 
-def _run_from(body: memoryview, start: int, count_max: int) -> tuple[int, int]:
-    """Returns the end and the record count of a run, where more than RUN_BYTES remain."""
+def _chunk_from(body: memoryview, start: int, count_max: int) -> tuple[int, int]:
+    """Returns the end and the record count of a chunk, where more than CHUNK_BYTES remain."""
     end = start
-    limit = start + RUN_BYTES
+    limit = start + CHUNK_BYTES
     for count in range(count_max):
         if end >= limit:
             return end, count

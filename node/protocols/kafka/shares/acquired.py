@@ -1,6 +1,6 @@
 """Turns the leases of a partition into the records of a ShareFetch response.
 
-Kafka calls leased records "acquired". A run is a range of offsets with the same delivery count.
+Kafka calls leased records "acquired". The offsets of one range have the same delivery count.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from node.protocols.kafka.batches.batch_encoder import encode_steps
 from node.v1 import wire_pb2 as wire
 
 ROW_BYTES = 50  # of a partition and its topic in a response, without records
-_RUN_BYTES = 19  # of a run in a response
+_RANGE_BYTES = 19  # of a range in a response
 _DELIVERY_COUNT_MAX = 2**15 - 1
 _BATCH_US = 40
 _BYTES_PER_US = 100
@@ -28,26 +28,26 @@ _Range = tuple[
 
 
 class AcquiredRecords(NamedTuple):
-    """Holds Kafka batches, and the first offset, last offset and delivery count of each run."""
+    """Holds Kafka batches, and the first offset, last offset and delivery count of each range."""
 
     batches: bytes
-    runs: list[tuple[int, int, int]]
+    ranges: list[tuple[int, int, int]]
 
     @property
     def size_bytes(self) -> int:
         """An upper bound of the bytes that these records add to a response."""
-        return ROW_BYTES + len(self.batches) + _RUN_BYTES * len(self.runs) if self.runs else 0
+        return ROW_BYTES + len(self.batches) + _RANGE_BYTES * len(self.ranges) if self.ranges else 0
 
     @property
     def records(self) -> int:
-        return sum(last - first + 1 for first, last, _ in self.runs)
+        return sum(last - first + 1 for first, last, _ in self.ranges)
 
     @property
     def end(self) -> int:
         """The offset after the last record, or 0 without records."""
-        if not self.runs:
+        if not self.ranges:
             return 0
-        _, last, _ = self.runs[-1]
+        _, last, _ = self.ranges[-1]
         return last + 1
 
 
@@ -90,8 +90,8 @@ def _encoded(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Steps
         for batch in encode_steps(piece):
             batches.append(batch)
             yield _BATCH_US + len(batch) // _BYTES_PER_US
-    runs = [(first, last, delivery_count) for first, last, delivery_count, _ in ranges]
-    return AcquiredRecords(b"".join(batches), runs)
+    spans = [(first, last, delivery_count) for first, last, delivery_count, _ in ranges]
+    return AcquiredRecords(b"".join(batches), spans)
 
 
 def _leased_parts(
@@ -101,18 +101,20 @@ def _leased_parts(
     cutters: dict[int, BatchCutter] = {}
     for number, group in groupby(ranges, key=itemgetter(3)):
         delivery = deliveries[number]
-        runs = [range(first, last + 1) for first, last, *_ in group]
+        spans = [range(first, last + 1) for first, last, *_ in group]
         if number not in cutters:
             batch = delivery.batch
             stored_records = batch_count(batch) or len(offset_deltas_of(batch))
-            if sum(map(len, runs)) == stored_records:
+            if sum(map(len, spans)) == stored_records:
                 yield delivery
                 continue
             cutters[number] = BatchCutter(batch)
         base_offset = delivery.base_offset
         yield wire.Delivery(
-            base_offset=runs[0].start,
-            next_offset=runs[-1].stop,
+            base_offset=spans[0].start,
+            next_offset=spans[-1].stop,
             append_time_ms=delivery.append_time_ms,
-            batch=cutters[number].select([offset - base_offset for run in runs for offset in run]),
+            batch=cutters[number].select(
+                [offset - base_offset for span in spans for offset in span]
+            ),
         )

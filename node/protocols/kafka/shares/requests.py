@@ -76,8 +76,8 @@ Failure = KafkaRefused | RequestRefused
 _DISPOSALS = dict(
     enumerate((Disposal.SKIP, Disposal.ACCEPT, Disposal.RELEASE, Disposal.REJECT, Disposal.RENEW))
 )
-_RUNS_PER_STEP = 1_000
-_RUN_US = 2
+_RANGES_PER_STEP = 1_000
+_RANGE_US = 2
 
 
 @dataclass(slots=True, eq=False)
@@ -147,7 +147,7 @@ class KafkaShares(KafkaModule):
             for (topic_id, number), partition in partitions.items()
             if partition.batches
             or partition.fetch_failure
-            or partition.acquired.runs
+            or partition.acquired.ranges
             or epoch == OPENING_EPOCH
         )
         return ShareFetchResponse(
@@ -281,7 +281,7 @@ class KafkaShares(KafkaModule):
         except RequestRefused as refused:
             refusal = refused.with_traceback(None)
         for source, partition in served.items():
-            if not partition.acquired.runs:
+            if not partition.acquired.ranges:
                 partition.fetch_failure = refusal or source.error
                 source.error = None
 
@@ -337,7 +337,7 @@ def _fetch_row(call: KafkaCall, number: int, partition: _Partition) -> Any:
         records=partition.acquired.batches,
         acquired_records=[
             row.AcquiredRecords(first_offset=first, last_offset=last, delivery_count=count)
-            for first, last, count in partition.acquired.runs
+            for first, last, count in partition.acquired.ranges
         ],
     )
 
@@ -352,7 +352,7 @@ def _by_topic(kind: Any, rows: Iterable[tuple[UUID, Any]]) -> list[Any]:
 def settlements_of(
     batches: Iterable[Any], *, is_renewal: bool, may_renew: bool
 ) -> Steps[list[OffsetSettlement]]:
-    """Returns the runs of offsets that have one type. Raises KafkaRefused."""
+    """Returns the ranges of offsets that have one type. Raises KafkaRefused."""
     settlements: list[OffsetSettlement] = []
     offset = 0
     for batch in batches:
@@ -374,6 +374,6 @@ def settlements_of(
             end = offset + (count if len(types) == 1 else len(list(same)))
             settlements.append(OffsetSettlement(offset, end - 1, disposal))
             offset = end
-            if len(settlements) % _RUNS_PER_STEP == 0:
-                yield _RUNS_PER_STEP * _RUN_US
+            if len(settlements) % _RANGES_PER_STEP == 0:
+                yield _RANGES_PER_STEP * _RANGE_US
     return settlements

@@ -11,7 +11,11 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from node.api.mirrors.log_sink import CopiedBatch
-from node.protocols.kafka.batches.batch_decoder import RUN_BYTES, FetchedBatchDecoder, stored_batch
+from node.protocols.kafka.batches.batch_decoder import (
+    CHUNK_BYTES,
+    FetchedBatchDecoder,
+    stored_batch,
+)
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     CONTROL,
@@ -147,7 +151,7 @@ class BatchConverter:
         for deltas, records in steps:
             size = sum(map(len, records))
             if not records:  # The step has only decompressed.
-                yield RUN_BYTES // 4
+                yield CHUNK_BYTES // 4
                 continue
             yield 4 * _BATCH_COST + _RECORD_COST * len(records) + size
             if self._records and self._size + size > _MERGED_BYTES:

@@ -2,7 +2,7 @@
 
 The shared groups are the partitions of an internal topic, the *pool*, and the *slot* of a group is
 its partition number. The pool grows with the topics, up to SHARED_GROUPS. New topics go to its
-groups in turn, TOPICS_PER_RUN at a time.
+groups in turn, CONSECUTIVE_TOPICS at a time.
 
 A *notice* tells the leader of a shared group that one of its topics has changed. Each slot has its
 own numbered sequence of them.
@@ -19,11 +19,11 @@ from cluster.controller.model import MemberState, identity
 from node.store.metadata.refusals import bad_config, over_limit
 from node.store.metadata.shared.commands import ForgetNotices, ReplaceSharedGroup
 from node.store.metadata.shared.model import (
+    CONSECUTIVE_TOPICS,
     FIRST_GROUPS,
     SHARED_GROUPS,
     SHARED_TOPICS_MAX,
     TOPICS_PER_GROUP,
-    TOPICS_PER_RUN,
 )
 from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import SHARED_TOPIC, Topic, TopicCounters
@@ -53,9 +53,9 @@ def choose_slot(
     if pool is None or (is_due and pool.replication_factor == command.replication_factor):
         return _add_group(tables, command)
     # The first topics alternate singly, since they may be all that a cluster ever has.
-    is_early = _grows_gradually(tables) and counters.topics_ever < TOPICS_PER_RUN
-    run_length = 1 if is_early else TOPICS_PER_RUN
-    return (counters.topics_ever // run_length) % pool.partitions
+    is_early = _grows_gradually(tables) and counters.topics_ever < CONSECUTIVE_TOPICS
+    consecutive = 1 if is_early else CONSECUTIVE_TOPICS
+    return (counters.topics_ever // consecutive) % pool.partitions
 
 
 def _add_group(tables: TopicTables, command: CreateTopic) -> int | CatalogRefused:

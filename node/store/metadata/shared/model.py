@@ -17,7 +17,7 @@ SHARED_GROUPS = 16
 FIRST_GROUPS = 3
 TOPICS_PER_GROUP = 128
 # Consecutive topics go to the same group, so that a burst of new ones shares Raft rounds.
-TOPICS_PER_RUN = 32
+CONSECUTIVE_TOPICS = 32
 
 FIRST_INSTANCE_ID = 1 << 52  # No group id reaches it, and JavaScript can still represent it.
 _SLOT_BITS = 8

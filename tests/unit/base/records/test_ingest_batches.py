@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from node.base.records import batches
 from node.base.records.ingest import FEATURES, BatchLimits, BatchRefused, ingest
 from node.base.work.steps import completed
-from node.partition.append_runs import dedup_ranges
+from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Reason
 from quorumq.v1 import records_pb2
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
@@ -136,7 +136,7 @@ def test_a_batch_is_divided_at_each_dedup_id(is_compressed: bool) -> None:
         Record(value=b"4", timestamp_ms=30),
     ]
     batch = batch_of(*records, is_compressed=is_compressed)
-    parts, ids = zip(*runs_of(batch), strict=True)
+    parts, ids = zip(*parts_of(batch), strict=True)
     assert [values(part.batch) for part in parts] == [[b"0", b"1"], [b"2"], [b"3"], [b"4"]]
     assert ids == ((), [b"x"], [b"y"], ())
     assert [(p.created_count, p.created_min_ms) for p in parts] == [
@@ -152,11 +152,11 @@ def test_what_a_producer_says_of_its_batch_comes_with_the_last_command() -> None
     records = [Record(value=b"0", dedup_id="x"), Record(value=b"1", dedup_id="y")]
     batch = RecordBatch.FromString(batch_of(*records))
     batch.producer_state = b"after both"
-    parts = [part for part, _ in runs_of(batch.SerializeToString())]
+    parts = [part for part, _ in parts_of(batch.SerializeToString())]
     assert [part.producer_state for part in parts] == [b"", b"after both"]
 
 
-def runs_of(batch):
+def parts_of(batch):
     _, dedup_ids = ingest(batch, LIMITS, has_producer=True)
     parts = completed(batches.divide(batch, list(dedup_ranges(dedup_ids))))
     return [ingest(part, LIMITS, has_producer=True) for part in parts]
@@ -164,7 +164,7 @@ def runs_of(batch):
 
 def test_a_batch_with_dedup_ids_has_no_limit_of_its_own() -> None:
     batch = batch_of(*[Record()] * 1_499, Record(dedup_id="x"))
-    assert [part.record_count for part, _ in runs_of(batch)] == [1_499, 1]
+    assert [part.record_count for part, _ in parts_of(batch)] == [1_499, 1]
     assert sum(len(share.request_indexes) for share in split(batch)) == 1_500
 
 

@@ -1,11 +1,12 @@
-"""Checks batches that are validated run by run, because one parse of them would take too long."""
+"""Checks batches that are validated chunk by chunk, because one parse of them would take too
+long."""
 
 from random import Random
 
 import pytest
 import zstandard
 
-from node.base.records import ingest, runs
+from node.base.records import chunks, ingest
 from node.base.records.ingest import BatchLimits, BatchRefused, check_size, ingest_steps, is_costly
 from node.base.work.steps import completed
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Header, Record, RecordBatch, RecordList
@@ -36,7 +37,7 @@ def outcome(batch, limits):
 
 
 @pytest.mark.parametrize("is_compressed", [False, True])
-def test_runs_give_the_same_outcome_as_one_parse(is_compressed, monkeypatch):
+def test_chunks_give_the_same_outcome_as_one_parse(is_compressed, monkeypatch):
     random, cases = Random(1), []
     rare = {
         "key": b"k",
@@ -62,8 +63,8 @@ def test_runs_give_the_same_outcome_as_one_parse(is_compressed, monkeypatch):
         )
         cases.append((batch, limits, outcome(batch, limits)))
     monkeypatch.setattr(ingest, "QUICK_BYTES", 0)
-    monkeypatch.setattr(runs, "QUICK_BYTES", 0)
-    monkeypatch.setattr(runs, "_RUN_BYTES", 300)
+    monkeypatch.setattr(chunks, "QUICK_BYTES", 0)
+    monkeypatch.setattr(chunks, "_CHUNK_BYTES", 300)
     for batch, limits, expected in cases:
         assert outcome(batch, limits) == expected
 

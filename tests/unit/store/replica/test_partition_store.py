@@ -224,7 +224,7 @@ def test_the_entries_of_a_hole_go_though_the_process_died_before_it_deleted_them
         assert (node.store.finished_bytes(meta.index + 1) > 300) != is_deleted
         runs = node.store.take_finished(meta.index + 1, 10)
         assert ((2, 4, 0) in runs) != is_deleted
-        node.log.delete_runs(batch, runs)
+        node.log.delete_ranges(batch, runs)
         node.engine.write(batch)
         assert [node.log.entry(index) is not None for index in (1, 2, 3, 4, 5)] == [1, 0, 0, 0, 1]
         assert [base for base, _ in node.bodies(0)] == [0, 8]

@@ -16,7 +16,7 @@ from node.store.storage.durability import DurableMark
 from node.store.storage.iteration import read_error
 from node.store.storage.log_meta import LogMeta, Segment
 from node.store.storage.log_sizes import LogSizes
-from node.store.storage.raft_log import TermRuns
+from node.store.storage.raft_log import TermRanges
 from node.store.storage.tail_cache import ENTRY_OVERHEAD_BYTES, TailBudget, TailCache
 from tests.conformance.storage_backends import command
 from tests.simulation.memory_engine import MemoryBatch
@@ -87,7 +87,7 @@ def test_a_row_of_another_kind_is_refused(decode: object) -> None:
     )
 )
 def test_term_runs_agree_with_a_list(steps: list[tuple[str, int, int]]) -> None:
-    runs, terms, term, first = TermRuns(), {}, 1, 1
+    runs, terms, term, first = TermRanges(), {}, 1, 1
     last = 0
     for act, count, rise in steps:
         if act == "append":
@@ -109,7 +109,7 @@ def test_term_runs_agree_with_a_list(steps: list[tuple[str, int, int]]) -> None:
 
 
 def test_term_runs_refuse_a_falling_term() -> None:
-    runs = TermRuns()
+    runs = TermRanges()
     runs.append(1, 5)
     with pytest.raises(AssertionError):
         runs.append(2, 4)

@@ -105,7 +105,7 @@ class Replica:
         self.log.delete_history(batch, meta.live_index)
         self.engine.write(batch)
         while finishes and (runs := self.store.take_finished(meta.index + 1, 100)):
-            self.log.delete_runs(batch := self.engine.new_batch(), runs)
+            self.log.delete_ranges(batch := self.engine.new_batch(), runs)
             self.engine.write(batch)
 
     def catch_up(self, sender):

@@ -1,9 +1,14 @@
-"""Compares HeldRuns with a table of single offsets."""
+"""Compares HeldRanges with a table of single offsets."""
 
 from random import Random
 
 from node.base.work.steps import completed
-from node.delivery.queue.session.held_runs import Disposal, HeldRun, HeldRuns, OffsetSettlement
+from node.delivery.queue.session.held_ranges import (
+    Disposal,
+    HeldRange,
+    HeldRanges,
+    OffsetSettlement,
+)
 
 
 def leases_of(runs):
@@ -11,10 +16,10 @@ def leases_of(runs):
 
 
 def test_runs_behave_like_single_offsets():
-    random, held, model, successes = Random(1), HeldRuns(), {}, 0
+    random, held, model, successes = Random(1), HeldRanges(), {}, 0
     for now in range(1, 1_000):
         first = random.randrange(30)
-        run = HeldRun(first, first + random.randrange(8), now, until=now + 12)
+        run = HeldRange(first, first + random.randrange(8), now, until=now + 12)
         if random.random() < 0.8:
             held.add(run)
             model |= leases_of([run])

@@ -1,4 +1,4 @@
-"""Cuts an encoded batch into runs of records that the protobuf library can parse quickly.
+"""Cuts an encoded batch into chunks of records that the protobuf library can parse quickly.
 
 The library cannot be interrupted, and spends up to 50 ns and 20 bytes on each byte of a message
 that consists of tiny fields. The fields of a large batch are therefore scanned and counted here
@@ -17,7 +17,7 @@ from node.base.work.steps import Steps
 
 # This much is parsed without a check of its fields. It covers a batch of the default size.
 QUICK_BYTES = 1_200_000
-_RUN_BYTES = 64 << 10
+_CHUNK_BYTES = 64 << 10
 _FIELDS_PER_STEP = 2_000
 # A batch may list a key hash for each of 100,000 records, and all may have 32 KiB of empty fields.
 _BATCH_FIELDS_MAX = 120_000
@@ -36,7 +36,7 @@ _EMPTY_RECORDS = b"\x22\x00"  # RecordBatch.records with a length of 0.
 _OR_UNKNOWN = "or fields that this node does not know"
 
 
-class Run(NamedTuple):
+class Chunk(NamedTuple):
     """Holds an encoded RecordList, and its number of records."""
 
     text: memoryview
@@ -64,15 +64,15 @@ def envelope_and_records(batch: memoryview) -> Steps[tuple[bytes, memoryview]]:
     return bytes(envelope), batch[:0] if body is None else body
 
 
-def runs_of(text: memoryview) -> Steps[list[Run]]:
-    """Cuts a RecordList between records. A large record is a run of its own."""
-    runs: list[Run] = []
-    run_begin = 0
+def chunks_of(text: memoryview) -> Steps[list[Chunk]]:
+    """Cuts a RecordList between records. A large record is a chunk of its own."""
+    chunks: list[Chunk] = []
+    chunk_begin = 0
     count = 0
     for field_count, (number, begin, value_at, end) in enumerate(fields_of(text), 1):
-        if end - run_begin > _RUN_BYTES and begin > run_begin:
-            runs.append(Run(text[run_begin:begin], count))
-            run_begin = begin
+        if end - chunk_begin > _CHUNK_BYTES and begin > chunk_begin:
+            chunks.append(Chunk(text[chunk_begin:begin], count))
+            chunk_begin = begin
             count = 0
         if number == _RECORD and text[begin] & WIRE_TYPE_MASK == LENGTH_DELIMITED:
             count += 1
@@ -82,7 +82,7 @@ def runs_of(text: memoryview) -> Steps[list[Run]]:
             if field_count > _BATCH_FIELDS_MAX:
                 raise DecodeError(f"it has too many records, {_OR_UNKNOWN}")
             yield _FIELDS_PER_STEP
-    return [*runs, Run(text[run_begin:], count)]
+    return [*chunks, Chunk(text[chunk_begin:], count)]
 
 
 def _check_fields(record: memoryview) -> Steps[None]:

@@ -1,6 +1,6 @@
-"""Divides an Append with `dedup_ids` into the runs that the machine checks one by one.
+"""Divides an Append with `dedup_ids` into the parts that the machine checks one by one.
 
-A run is one record with an id, or consecutive records without. Before machine version 10 each run
+A part is one record with an id, or consecutive records without. Before machine version 10 each part
 was a command of its own, so a batch gets the same answers whichever way it is repeated.
 """
 
@@ -12,7 +12,7 @@ from node.partition.commands import Append, Appended, CommandRefused, ProducerSe
 
 
 def dedup_ranges(dedup_ids: Sequence[bytes]) -> Iterator[range]:
-    """Yields the range of record indexes of each run in the batch."""
+    """Yields the range of record indexes of each part in the batch."""
     first = 0
     count = len(dedup_ids)
     for end in range(1, count + 1):
@@ -29,8 +29,8 @@ def sequence_at(producer: ProducerSequence | None, index: int) -> ProducerSequen
     return ProducerSequence(producer.producer_id, producer.epoch, sequence, producer.rules)
 
 
-def runs_of(append: Append) -> Iterator[Append]:
-    """Yields each run as a command without a body. Only the last has the producer's state."""
+def parts_of(append: Append) -> Iterator[Append]:
+    """Yields each part as a command without a body. Only the last has the producer's state."""
     for indexes in dedup_ranges(append.dedup_ids):
         yield Append(
             append.stamp,
@@ -44,18 +44,20 @@ def runs_of(append: Append) -> Iterator[Append]:
 
 
 def add_answer(
-    runs: list[tuple[int, Appended | CommandRefused]], count: int, answer: Appended | CommandRefused
+    parts: list[tuple[int, Appended | CommandRefused]],
+    count: int,
+    answer: Appended | CommandRefused,
 ) -> None:
-    """Appends the answer for `count` records to `runs`, or extends the last run if it can."""
-    last_count, last = runs[-1] if runs else (0, None)
+    """Appends the answer for `count` records to `parts`, or extends the last part if it can."""
+    last_count, last = parts[-1] if parts else (0, None)
     if isinstance(last, Appended) and isinstance(answer, Appended):
         is_adjacent = last.base_offset + last_count == answer.base_offset
         has_same_time = last.append_time_ms == answer.append_time_ms
         if is_adjacent and has_same_time and last.duplicate == answer.duplicate:
             last.record_count += count
-            runs[-1] = last_count + count, last
+            parts[-1] = last_count + count, last
             return
     elif last == answer:
-        runs[-1] = last_count + count, answer
+        parts[-1] = last_count + count, answer
         return
-    runs.append((count, answer))
+    parts.append((count, answer))

@@ -1,7 +1,7 @@
 """Maps offsets to leases for a member of a Kafka share group, which settles records by offset.
 
-A *run* is a range of consecutive offsets, including `first` and `last`. Functions that return
-`Steps` are generators: they yield estimated microseconds, so that the caller can pause.
+A range includes both `first` and `last`. Functions that return `Steps` are generators: they yield
+estimated microseconds, so that the caller can pause.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 
 _REJECTED = "the consumer rejected the record"
-_RUNS_PER_STEP = 1_000
-_RUN_US = 3
-# These read `first` and `last` of a HeldRun.
+_RANGES_PER_STEP = 1_000
+_RANGE_US = 3
+# These read `first` and `last` of a HeldRange.
 _FIRST = itemgetter(0)
 _LAST = itemgetter(1)
 
@@ -42,7 +42,7 @@ class OffsetSettlement(NamedTuple):
     disposal: Disposal
 
 
-class HeldRun(NamedTuple):
+class HeldRange(NamedTuple):
     """Describes consecutive records of one lease, which has certainly ended at loop time `until`.
     Only the leader knows whether it has ended earlier."""
 
@@ -52,83 +52,87 @@ class HeldRun(NamedTuple):
     until: float
 
 
-Taken = list[tuple[HeldRun, Disposal]]
+Taken = list[tuple[HeldRange, Disposal]]
 
 
-class HeldRuns:
+class HeldRanges:
     """Holds what one consumer has received from a partition and not settled.
 
-    The runs are sorted and disjoint. Calls must not overlap, except that `restore` may follow
+    The ranges are sorted and disjoint. Calls must not overlap, except that `restore` may follow
     `take` at any time.
     """
 
-    __slots__ = ("_earliest", "_runs")
+    __slots__ = ("_earliest", "_ranges")
 
     def __init__(self) -> None:
-        self._runs: list[HeldRun] = []
-        self._earliest = inf  # No run ends before this time.
+        self._ranges: list[HeldRange] = []
+        self._earliest = inf  # No range ends before this time.
 
     def __len__(self) -> int:
-        return len(self._runs)
+        return len(self._ranges)
 
-    def __iter__(self) -> Iterator[HeldRun]:
-        return iter(self._runs)
+    def __iter__(self) -> Iterator[HeldRange]:
+        return iter(self._ranges)
 
-    def add(self, run: HeldRun) -> None:
-        """Adds a run in place of any earlier leases of its records."""
-        start, end = self._span(run.first, run.last)
-        runs = self._runs
-        added = [run]
-        # The outermost of the replaced runs keep the parts that reach beyond the new one.
-        if start < end and runs[start].first < run.first:
-            added.insert(0, runs[start]._replace(last=run.first - 1))
-        if start < end and runs[end - 1].last > run.last:
-            added.append(runs[end - 1]._replace(first=run.last + 1))
-        runs[start:end] = added
-        self._earliest = min(self._earliest, run.until)
+    def add(self, held: HeldRange) -> None:
+        """Adds a range in place of any earlier leases of its records."""
+        start, end = self._span(held.first, held.last)
+        ranges = self._ranges
+        added = [held]
+        # The outermost of the replaced ranges keep the parts that reach beyond the new one.
+        if start < end and ranges[start].first < held.first:
+            added.insert(0, ranges[start]._replace(last=held.first - 1))
+        if start < end and ranges[end - 1].last > held.last:
+            added.append(ranges[end - 1]._replace(first=held.last + 1))
+        ranges[start:end] = added
+        self._earliest = min(self._earliest, held.until)
 
-    def restore(self, run: HeldRun) -> None:
-        """Adds a run that was taken, unless a newer lease has some of its records."""
-        start, end = self._span(run.first, run.last)
+    def restore(self, held: HeldRange) -> None:
+        """Adds a range that was taken, unless a newer lease has some of its records."""
+        start, end = self._span(held.first, held.last)
         if start == end:
-            self.add(run)
+            self.add(held)
 
     def expire(self, now: float) -> None:
         if now >= self._earliest:
-            self._runs = [run for run in self._runs if run.until > now]
-            self._earliest = min((run.until for run in self._runs), default=inf)
+            self._ranges = [held for held in self._ranges if held.until > now]
+            self._earliest = min((held.until for held in self._ranges), default=inf)
 
     def take(self, settlements: Sequence[OffsetSettlement]) -> Steps[Taken | None]:
-        """Removes and returns the runs of ascending, disjoint settlements. If a record is not
+        """Removes and returns the ranges of ascending, disjoint settlements. If a record is not
         held, it removes nothing and returns None."""
         start, end = self._span(settlements[0].first, settlements[-1].last)
-        pending = self._runs[start:end][::-1]  # a stack, with the lowest offsets on top
-        still_held = list[HeldRun]()
+        pending = self._ranges[start:end][::-1]  # a stack, with the lowest offsets on top
+        still_held = list[HeldRange]()
         taken = Taken()
         for count, (first, last, disposal) in enumerate(settlements, 1):
             unheld_records = last - first + 1
             while pending and pending[-1].first <= last:
-                run_first, run_last, lease_id, until = pending.pop()
+                held_first, held_last, lease_id, until = pending.pop()
                 # The part before the settlement stays, and the part after it may meet the next one.
-                if run_first < first:
-                    still_held.append(HeldRun(run_first, min(run_last, first - 1), lease_id, until))
-                if run_last > last:
-                    pending.append(HeldRun(last + 1, run_last, lease_id, until))
-                run_first = max(run_first, first)
-                run_last = min(run_last, last)
-                if run_first <= run_last:
-                    taken.append((HeldRun(run_first, run_last, lease_id, until), disposal))
-                    unheld_records -= run_last - run_first + 1
+                if held_first < first:
+                    still_held.append(
+                        HeldRange(held_first, min(held_last, first - 1), lease_id, until)
+                    )
+                if held_last > last:
+                    pending.append(HeldRange(last + 1, held_last, lease_id, until))
+                held_first = max(held_first, first)
+                held_last = min(held_last, last)
+                if held_first <= held_last:
+                    taken.append((HeldRange(held_first, held_last, lease_id, until), disposal))
+                    unheld_records -= held_last - held_first + 1
             if unheld_records and disposal is not Disposal.SKIP:
                 return None
-            if count % _RUNS_PER_STEP == 0:
-                yield _RUNS_PER_STEP * _RUN_US
-        self._runs[start:end] = still_held + pending[::-1]
+            if count % _RANGES_PER_STEP == 0:
+                yield _RANGES_PER_STEP * _RANGE_US
+        self._ranges[start:end] = still_held + pending[::-1]
         return taken
 
     def _span(self, first: int, last: int) -> tuple[int, int]:
-        """Returns the slice of the runs that have some of these offsets."""
-        return bisect_left(self._runs, first, key=_LAST), bisect_right(self._runs, last, key=_FIRST)
+        """Returns the slice of the ranges that have some of these offsets."""
+        return bisect_left(self._ranges, first, key=_LAST), bisect_right(
+            self._ranges, last, key=_FIRST
+        )
 
 
 def cut_from(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
@@ -146,7 +150,7 @@ def cut_from(delivery: wire.Delivery, end: int) -> list[OffsetSettlement]:
 
 
 def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[own.SettleRequest]:
-    """Builds the request that settles these runs, in the columns of leader/settle_calls.py.
+    """Builds the request that settles these ranges, in the columns of leader/settle_calls.py.
     `lease_ms` is the duration of renewals."""
     request = own.SettleRequest(subscription_id=subscription_id)
     # `returned` has five integers per entry, of which the last two are 0 for neither a failed
@@ -165,6 +169,6 @@ def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[o
             request.extended.extend((lease_id, lease_ms))
         else:
             request.settled.extend((lease_id, first, count))
-        if number % _RUNS_PER_STEP == 0:
-            yield _RUNS_PER_STEP * _RUN_US
+        if number % _RANGES_PER_STEP == 0:
+            yield _RANGES_PER_STEP * _RANGE_US
     return request
