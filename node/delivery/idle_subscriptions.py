@@ -5,8 +5,8 @@ and measures how long it has stayed the same. It stores the digest and its first
 as an IdleMark, so that the next leader continues from there. Between polls, the work does not
 depend on the number of subscriptions.
 
-A shared topic's partition, called an *instance*, is followed only while it is loaded. It may be
-*parked*, which leaves it only on disk, until its next poll.
+An instance is followed only while it is loaded. It may be *parked*, which leaves it only on disk,
+until its next poll.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ The search is level-triggered: a new leader finds whatever its predecessor left 
 A *round* checks each partition once. A partition whose check has found nothing is *quiet*: rounds
 skip it until its state changes or something expires.
 
-An *instance* is a partition that lives in a shared Raft group. It is unloaded while idle, so this
-module also reports when it will have work again.
+An instance is unloaded while idle, so this module also reports when it will have work again.
 """
 
 from __future__ import annotations

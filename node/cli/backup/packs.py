@@ -1,7 +1,6 @@
 """Reads the packs of a backup, each of which holds hundreds of small shared topics.
 
-A pack is two files: the topics' catalog rows, and their *instances*, which are the state and the
-records of each topic's only partition.
+A pack is two files: the topics' catalog rows, and the state and the records of their instances.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Copies small shared topics hundreds at a time, and finds those that have to be copied again.
 
-A shared topic is an *instance* inside a Raft group that hosts many of them. A copy becomes outdated
-when its topic receives a dead letter or ends a transaction, because it would then disagree with the
-copies of other topics. Each group reports these changes. ConsistentCut (cut.py) calls `inspect` and
-`copy_changed` until the copies agree, and create.py then turns `latest_copies` into packs.
+A copy becomes outdated when its topic receives a dead letter or ends a transaction, because it
+would then disagree with the copies of other topics. Each group reports these changes. ConsistentCut
+(cut.py) calls `inspect` and `copy_changed` until the copies agree, and create.py then turns
+`latest_copies` into packs.
 
 The first LISTED_MAX shared topics and the large ones are *listed*: their rows join each reading of
 the catalog, and they are copied like any other topic. All others are *small*. To save memory, this

@@ -1,7 +1,7 @@
 """Speeds up restores and mirrors of many small shared topics.
 
-Each such topic is an *instance*: a partition inside a shared Raft group. The commands of many
-instances are packed into one log entry, and the instances stay *parked*, that is, only on disk.
+The commands of many instances are packed into one log entry, and the instances stay *parked*, that
+is, only on disk.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 The records are appended at their original offsets. The state, such as that of the queues, is then
 *staged*: sent in parts, which take effect only when the caller's last command installs them.
 
-Restores and mirrors both use this, for dedicated partitions and for *instances*, the partitions
-that share a Raft group. `stamp_type` is the class of their commands' time stamps, which tells a
-mirror's commands from others. Only appends carry a time.
+Restores and mirrors both use this, for dedicated partitions and for instances. `stamp_type` is the
+class of their commands' time stamps, which tells a mirror's commands from others. Only appends
+carry a time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Appends the copies of a fan-out to many topics of one shared Raft group, with one log entry.
 
-`host` is the replica of that group, and each topic is an *instance* in it. The entry also stores a
-*receipt*, from which a repeated request is answered. An idle instance is *parked*: it is only on
-disk. A copy is appended to it there if possible, and otherwise the instance is loaded first.
+`host` is the replica of that group. The entry also stores a *receipt*, from which a repeated
+request is answered. An idle instance is *parked*: it is only on disk. A copy is appended to it
+there if possible, and otherwise the instance is loaded first.
 
 A request handles only what succeeds. Its response lists the other copies without a reason, and the
 sender offers those to their topics one by one. Refusals, divided batches and the dead letters of

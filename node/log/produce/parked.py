@@ -1,7 +1,7 @@
 """Appends to an idle shared topic without loading it, on the leader of its shared group (`host`).
 
-The topic's partition is an *instance*, which is *parked* while it is only on disk. It can stay so
-if the new records need no work, such as expiry, for a while: its *rest*. It is woken after that.
+The topic's instance can stay parked if the new records need no work, such as expiry, for a while:
+its *rest*. It is woken after that.
 
 The decision uses the catalog and upper bounds of the backlog. Whenever a limit might be reached,
 the instance is loaded, so only the queue's own leader ever refuses or removes a record.

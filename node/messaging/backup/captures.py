@@ -271,8 +271,8 @@ class StoredInstances:
     """Reads the instances of a shared group from the snapshot of a checkpoint, without loading
     them. Its methods raise CorruptRow.
 
-    An *instance* is one topic's partition in the group, and has the topic's number. Each segment of
-    its state is either inline in its *head*, or in a separate page of the checkpoint.
+    An instance has its topic's number. Each segment of its state is either inline in its *head*, or
+    in a separate page of the checkpoint.
     """
 
     def __init__(self, local: LocalReplica, checkpoints: CheckpointStore, snapshot: EngineSnapshot):

@@ -4,7 +4,7 @@ A response tells how far the partitions have got, and the caller repeats a reque
 stored. A request without records or state only returns that progress.
 
 An import appends the records, *stages* the partition's state in parts, and ends with FinishImport,
-which installs that state. An *instance* is a topic in a shared Raft group, whose replica is `host`.
+which installs that state. `host` is the replica of an instance's shared group.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Answers the calls that read many shared topics at once, for a backup or a mirror.
 
-The partition of such a topic is an *instance* of a shared Raft group. Small instances are exported
-whole. The caller captures the others one by one.
+Small instances are exported whole. The caller captures the others one by one.
 
 A response may fill up before it has all requested topics. Its `count` says how many it covers, and
 the caller asks again for the rest.

@@ -5,7 +5,6 @@ defines the changes, and `apply` performs them deterministically. `catalog` comb
 into one state machine, which services use through `catalog_access`.
 
 A *dedicated* topic has a Raft group for each partition, and its rows are in memory. A *shared*
-topic has one partition, an *instance*, within one of the shared Raft groups. Its rows are in
-*pages*, which are named values on disk that are read on demand. kinds.py declares the rows that
-backups and mirrors carry.
+topic has one instance in one of the shared Raft groups. Its rows are in *pages*, which are named
+values on disk that are read on demand. kinds.py declares the rows that backups and mirrors carry.
 """

@@ -1,9 +1,9 @@
 """Loads the instances that the services use, and unloads them when they are idle.
 
-An *instance* is the partition of a shared topic, which lives within a shared Raft group. A loaded
-one has a LocalReplica and a timer. When the timer finds it unused, it asks the services how long
-they have no work for it. If that is long enough, it is unloaded, and a leader *parks* it with the
-time at which it is due again. Otherwise it is *busy*, and is checked at growing intervals.
+A loaded instance has a LocalReplica and a timer. When the timer finds it unused, it asks the
+services how long they have no work for it. If that is long enough, it is unloaded, and a leader
+*parks* it with the time at which it is due again. Otherwise it is *busy*, and is checked at growing
+intervals.
 
 An instance counts as unused after IDLE_S if the memory budget has room for it, and otherwise
 almost at once. Services poll what is loaded, and a new leader loads what is not parked, so an idle

@@ -1,8 +1,8 @@
 """Reports the leaders of partitions, and their changes.
 
-The cluster knows the leaders of Raft groups. The partition of a shared topic is an *instance*
-within such a group, and has an id of its own, from FIRST_INSTANCE_ID on. Its leader is that of its
-group, except for a moment after that node has *denied* leading it.
+The cluster knows the leaders of Raft groups. An instance has an id of its own, from
+FIRST_INSTANCE_ID on. Its leader is that of its group, except for a moment after that node has
+*denied* leading it.
 """
 
 from __future__ import annotations

@@ -2,10 +2,9 @@
 
 partition_router.py chooses the node, and repeats the attempt if the response asks for that.
 
-The partition of a shared topic is an *instance* within a shared Raft group, its *host*. An idle
-instance is *parked*: it is only on disk. Loading it is costly, so an operation with a `run_parked`
-variant tries that first. A new instance is unusable until its first commands, its *opening*, are
-applied.
+An instance's *host* is its shared group. Loading a parked instance is costly, so an operation with
+a `run_parked` variant tries that first. A new instance is unusable until its first commands, its
+*opening*, are applied.
 """
 
 from __future__ import annotations

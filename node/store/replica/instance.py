@@ -1,8 +1,7 @@
 """Stores one partition of a shared group, as a range of the group's pages.
 
-An *instance* is the partition of a shared topic, and a *page* is a named value in the on-disk part
-of the group's checkpoint. The instance's state machine is saved as named *segments*, of which the
-small ones share one page, the *head*.
+A *page* is a named value in the on-disk part of the group's checkpoint. The instance's state
+machine is saved as named *segments*, of which the small ones share one page, the *head*.
 
     i  topic number u64                      InstanceHead
     i  topic number u64, s, segment name     a large segment of the machine's checkpoint

@@ -1,9 +1,8 @@
 """Limits the memory of idle instances, which stay loaded in case they are used again.
 
-An *instance* is a partition inside a shared Raft group. A leader *reserves* memory for an instance
-together with the state of its services. The node's shared groups divide the rest equally, for the
-instances that only apply commands. Those with a consumer or unsaved changes stay loaded in any
-case.
+A leader *reserves* memory for an instance together with the state of its services. The node's
+shared groups divide the rest equally, for the instances that only apply commands. Those with a
+consumer or unsaved changes stay loaded in any case.
 """
 
 from __future__ import annotations

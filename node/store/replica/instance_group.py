@@ -1,8 +1,8 @@
 """Lets the services use an instance of a shared group as if it had a Raft group of its own.
 
-An *instance* is the partition of a shared topic. Its commands are proposed to the shared group, its
-*host*, with the topic's number in front. The host supplies its leader and its term. The small
-commands of all instances share one entry in each turn of the host.
+An instance's commands are proposed to the shared group, its *host*, with the topic's number in
+front. The host supplies its leader and its term. The small commands of all instances share one
+entry in each turn of the host.
 """
 
 from __future__ import annotations

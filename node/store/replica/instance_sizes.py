@@ -1,8 +1,8 @@
 """Adds up the stored bytes of a shared group's instances by namespace, for storage quotas.
 
-An *instance* is the partition of one topic in the group. The leader logs its size when it unloads
-(*parks*) it, and later appends add to that size. The sums therefore need no scan and no loading.
-They are stored as pages, the on-disk part of the group's state:
+The leader logs an instance's size when it unloads (*parks*) it, and later appends add to that size.
+The sums therefore need no scan and no loading. They are stored as pages, the on-disk part of the
+group's state:
 
     b  topic number u64   the instance's size u64, and its namespace
     l  topic number u64   the largest backlog of its subscriptions u64, for ranked lists

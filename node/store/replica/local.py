@@ -23,7 +23,7 @@ ProposalGate = Callable[[int, PartitionStore, bytes], None]
 class LocalReplica:
     """One replica of a partition: its Raft group, its applied state and its log.
 
-    A partition either has a Raft group of its own, or is an *instance* in a shared group.
+    A partition either has a Raft group of its own, or is an instance in a shared group.
     """
 
     group: Group | InstanceGroup

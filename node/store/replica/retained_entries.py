@@ -1,8 +1,8 @@
 """Keeps the entries of a shared group's log for as long as instances refer to their batches.
 
-An *instance* is the partition of one topic in the group. It leaves a large batch in the group's log
-instead of copying it. Two kinds of *page* (a named value in the group's on-disk state) record that,
-one in each direction. Their names and contents are:
+An instance leaves a large batch in the group's log instead of copying it. Two kinds of *page* (a
+named value in the group's on-disk state) record that, one in each direction. Their names and
+contents are:
 
     i  topic number u64, k, base offset u64  a Reference to the command that appended a batch
     k  entry index u64                       the entry's term and size, and its Referrers

@@ -1,4 +1,4 @@
-"""Encodes the log entries of a shared group, whose *instances* are the partitions of many topics.
+"""Encodes the log entries of a shared group, which carry the commands of its instances.
 
 The first byte of an entry gives its type:
 

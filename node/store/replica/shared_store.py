@@ -1,10 +1,9 @@
 """The state machine of a shared Raft group, which hosts the partitions of many topics.
 
-Each such partition is an *instance*, identified by its topic's number and stored in *pages*, the
-on-disk part of the group's checkpoint. Applying a command loads as much of its instance as it
-needs, and after the next checkpoint that can be unloaded again. What a replica has loaded never
-changes a result. The group also has a partition of its own, without records. shared_entries.py
-lists the types of log entries.
+Each instance is identified by its topic's number and stored in *pages*, the on-disk part of the
+group's checkpoint. Applying a command loads as much of its instance as it needs, and after the next
+checkpoint that can be unloaded again. What a replica has loaded never changes a result. The group
+also has a partition of its own, without records. shared_entries.py lists the types of log entries.
 
 An instance is *awake* from a command or a wake-up until the leader *parks* it with the time of its
 next work. A command can also leave it parked, and only bring that time forward. A new leader

@@ -8,10 +8,10 @@ the same entry index, so that entries still rise with offsets. Entries in the *R
 `log.first_index` on, are left alone, because Raft may still replay or compare them. Each step is
 one atomic write and may be repeated.
 
-A partition with its own Raft group keeps its progress in a ReclaimMark. An *instance*, a partition
-inside a shared group, has an UNSWEPT page on disk for as long as it needs a sweep, so it need not
-stay loaded. The page holds the last finished serial. The sweep of a shared group also deletes the
-entries to which no instance refers any more.
+A partition with its own Raft group keeps its progress in a ReclaimMark. An instance has an UNSWEPT
+page on disk for as long as it needs a sweep, so it need not stay loaded. The page holds the last
+finished serial. The sweep of a shared group also deletes the entries to which no instance refers
+any more.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Remembers which instances of a shared group a running backup must copy again.
 
-An *instance* is the partition of one topic in the group. A backup copies partitions at different
-moments, so it could miss a *transfer*: a dead letter that moves between two of them, or a
-transaction that spans several. It therefore asks which instances have had one since it last asked.
+A backup copies partitions at different moments, so it could miss a *transfer*: a dead letter that
+moves between two of them, or a transaction that spans several. It therefore asks which instances
+have had one since it last asked.
 
 A transfer is detected by comparing the instance's *marks* before and after a command.
 """

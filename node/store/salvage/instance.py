@@ -1,7 +1,7 @@
 """Presents an instance of a shared group as the replica of a partition, which partition.py repairs.
 
-An *instance* is the partition of a shared topic, and its *head* is the page with its saved state.
-It has no log of its own, so this module reconstructs one from two sources:
+An instance's *head* is the page with its saved state. An instance has no log of its own, so this
+module reconstructs one from two sources:
 
 - the appends that it stores beside its index rows;
 - its *unsaved* commands, those in the group's log that the head does not include.

@@ -4,8 +4,8 @@ The catalog comes first, and says which node this is. Stored groups that it lack
 they get new topics. Each replica is then checked, and rebuilt unless it is *whole*, which means
 that an ordinary start could read all its records.
 
-A shared group holds the partitions of many topics, its *instances*, and its *slot* is its position
-among the shared groups. A *finding* is a line of the report to the operator.
+A shared group's *slot* is its position among the shared groups. A *finding* is a line of the report
+to the operator.
 """
 
 from __future__ import annotations

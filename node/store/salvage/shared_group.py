@@ -1,8 +1,8 @@
 """Makes the replica of a shared group usable, so that damage costs only the instances that it hit.
 
-An *instance* is the partition of a shared topic, and its *head* is the page with its saved state.
-replica/shared_store.py lists the other pages. An instance is *awake*, *parked* until its due time,
-or *sealed* against writes because its topic moves to a group of its own.
+An instance's *head* is the page with its saved state. replica/shared_store.py lists the other
+pages. An instance is *awake*, *parked* until its due time, or *sealed* against writes because its
+topic moves to a group of its own.
 
 A replica that is whole is left as it is. In any other, each instance is replayed by itself from its
 head, and a checkpoint at the end of the log replaces the log. Only one instance is in memory at a

@@ -1,6 +1,6 @@
 """Ranks the shared topics that this node leads by size or by backlog, for sorted listings.
 
-It reads the figures that were logged for each topic's partition, or *instance*, and so loads none.
+It reads the figures that were logged for each instance, and so loads none.
 """
 
 from __future__ import annotations

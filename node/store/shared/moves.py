@@ -5,9 +5,8 @@
 A move only goes forward, and each step follows from replicated state. To the services, it looks
 like a change of leader.
 
-The leader of the shared group *seals* the topic's partition, or *instance*, which ends its writes.
-The *founders* are the first replicas of the new group, and each copies the instance from its own
-node.
+The leader of the shared group *seals* the topic's instance, which ends its writes. The *founders*
+are the first replicas of the new group, and each copies the instance from its own node.
 """
 
 from __future__ import annotations

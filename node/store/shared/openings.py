@@ -1,7 +1,7 @@
 """Logs the first commands of new instances, without loading them.
 
-An *instance* is the partition of a shared topic. A new one stays *parked*, which means only on
-disk, until a client uses it or its due time arrives.
+A new instance stays *parked*, which means only on disk, until a client uses it or its due time
+arrives.
 
 The *opening* of an instance applies its topic's settings, and starts the queue for which the topic
 was created. It follows from the catalog, and precedes every other command of the instance. A topic

@@ -1,9 +1,8 @@
 """Makes the leader of a shared group act for the instances that no client is using.
 
-An *instance* is the partition of a shared topic. It is *awake* while it may have work, *parked*
-while it waits on disk for its due time, and *sealed* while it moves to a group of its own. It is
-*held* while this node's services use it. A *notice* is a page of the catalog that names a changed
-topic.
+An instance is *awake* while it may have work, *parked* while it waits on disk for its due time, and
+*sealed* while it moves to a group of its own. It is *held* while this node's services use it. A
+*notice* is a page of the catalog that names a changed topic.
 
 In each round, the reconciler handles the notices, opens new instances, parks those that have been
 unloaded, seals those that are moving, and loads those that are awake or due. All of that follows

@@ -1,8 +1,8 @@
 """Computes when a shared topic that was restored from a backup next has work to do.
 
-Its partition, or *instance*, can stay on disk until then. This module handles only the common
-cases, in which records wait for a consumer, retention or a deadline. In any other case the instance
-is loaded, and its services decide.
+Its instance can stay on disk until then. This module handles only the common cases, in which
+records wait for a consumer, retention or a deadline. In any other case the instance is loaded, and
+its services decide.
 """
 
 from __future__ import annotations

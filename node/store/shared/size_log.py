@@ -1,7 +1,6 @@
 """Writes the sizes of the instances in use to the logs of their shared groups.
 
-An *instance* is the partition of a shared topic. Every replica sums the logged sizes by namespace,
-so checking a storage quota loads no instance.
+Every replica sums the logged sizes by namespace, so checking a storage quota loads no instance.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The standby sends a *pull* with the last index that it has, and gets the following entries. If they
 cannot be repeated there, it copies a capture of the partition instead. For a shared group, a pull
-can also *probe* its topics, the *instances*, which asks how many commands each has applied.
+can also *probe* its instances, which asks how many commands each has applied.
 
 An entry may name a topic that this node's catalog lacks, because it is either deleted or very new.
 If it may be new, `read` refreshes the catalog and builds the answer again from the entries that

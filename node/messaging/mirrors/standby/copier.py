@@ -4,8 +4,8 @@ A *capture* is a snapshot of the source's partition. A follower needs one when i
 source's log. The copy appends the missing records and then installs the captured state, so an
 interrupted copy loses no work.
 
-Its commands are BeginCopy, the records, the parts of the state, and FinishCopy. An *instance* is a
-topic in a shared Raft group, and a *hole* is a range of deleted offsets after the first record.
+Its commands are BeginCopy, the records, the parts of the state, and FinishCopy. A *hole* is a range
+of deleted offsets after the first record.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
 """Repeats the log of a source's shared group in the shared group that this node leads.
 
-A *shared group* is one Raft group for many small topics, each of which is an *instance* in it.
 follower.py explains pulls and lineages. An entry without `data` cannot be repeated, so its instance
 is copied instead.
 

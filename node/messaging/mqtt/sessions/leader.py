@@ -4,10 +4,9 @@ The session's state names the node of its connection, so a leader needs no regis
 keeps an instance awake until that node has confirmed the push, and a new leader loads what is
 awake. No record can therefore go unnoticed, although an idle session is parked.
 
-An *instance* is the session's partition in a shared Raft group, and a *parked* one is not in
-memory. A node that cannot take a push *fetches* the records later, and pushes pause until then.
-A push also serves as the check that the connection exists. Every event leads to `_review`, which
-decides the next action from the session's phase: CONNECTED, OFFLINE or ENDED.
+A node that cannot take a push *fetches* the records later, and pushes pause until then. A push also
+serves as the check that the connection exists. Every event leads to `_review`, which decides the
+next action from the session's phase: CONNECTED, OFFLINE or ENDED.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Defines the rows and the ids of shared topics, and their limits.
 
-The partition of a shared topic is an *instance* in one of the shared groups, which are the
-partitions of an internal topic. Its id takes the place of a Raft group's id everywhere.
+The shared groups are the partitions of an internal topic. An instance's id takes the place of a
+Raft group's id everywhere.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ function only checks, and returns None if it has no objection. Repeating a creat
 with the same settings succeeds, so that callers can retry. A rule that a later release introduced
 depends on the machine version, so that all replicas apply a command alike.
 
-A dedicated topic gets a Raft group for each partition. A shared topic gets an *instance* in a
-shared group, whose position among those groups is its *slot*.
+A dedicated topic gets a Raft group for each partition. A shared topic gets an instance in a shared
+group, whose position among those groups is its *slot*.
 """
 
 from __future__ import annotations
