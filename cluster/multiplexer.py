@@ -26,6 +26,7 @@ from functools import partial
 from typing import NoReturn
 
 from cluster.frames import Frames, wake
+from cluster.loop_pass import Stage, running_pass
 from cluster.pump import Pump, Wait
 
 WINDOW_BYTES = 256 << 10
@@ -53,7 +54,7 @@ class Multiplexer:
         self._sends_lists = False
         self._list: list[bytes] = []  # the head and the payload of each message
         self._list_bytes = 0
-        self._loop = asyncio.get_running_loop()
+        self._pass = running_pass()
         frames.sink = self._on_frame
         frames.on_lost.append(self._on_connection_lost)
         if accept is None:
@@ -79,7 +80,7 @@ class Multiplexer:
             self.frames.send(_HEAD.pack(number, kind), data)
             return
         if not self._list:
-            self._loop.call_soon(self._send_list)
+            self._pass.add(Stage.WRITE, self._send_list)
         self._list += _ITEM.pack(number, kind, len(data)), data
         self._list_bytes += _ITEM_BYTES + len(data)
         if self._list_bytes >= _LIST_BYTES:

@@ -365,7 +365,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         dispatcher = consuming.dispatchers._dispatchers.get(group_id)
         if dispatcher is None:
             continue
-        if dispatcher._timers or dispatcher._in_flight is not None:
+        if dispatcher._timers or dispatcher._in_flight:
             yield f"a timer or a turn of group {group_id}"
         for leader in dispatcher._leaders.by_number.values():
             closings = leader.sessions.closings

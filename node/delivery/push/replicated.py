@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from cluster.loop_pass import Stage, running_pass
 from node.base.background.timing import Timer
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
@@ -97,6 +98,7 @@ class ReplicatedSource:
         self._consumer_bytes_max = _CONSUMER_BYTES_MAX
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
         self._loop = asyncio.get_running_loop()
+        self._pass = running_pass()
         self._is_turn_due = False
         self._must_send = False  # Settlements may wait no longer for others.
         self._timer = Timer()
@@ -292,7 +294,7 @@ class ReplicatedSource:
     def changed(self) -> None:
         if not self._is_turn_due:
             self._is_turn_due = True
-            self._loop.call_soon(self._turn)
+            self._pass.add(Stage.DELIVER, self._turn)
 
     # --- turns -----------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from cluster.loop_pass import Stage, running_pass
 from node.base.progress import Progress
 from node.messaging.routing.copies import (
     COPY_BYTES,
@@ -61,6 +62,7 @@ class OrderedPublisher(ABC):
         self._batch_bytes = 0
         self._batch_number = 0
         self._core = core
+        self._pass = running_pass()
         self._user = user
         self._sequence = CopySequence(
             core.work,
@@ -77,7 +79,7 @@ class OrderedPublisher(ABC):
         """Puts one or more messages into the same batch, behind all earlier ones."""
         if not self.batch:
             self._batch_number = self.progress.begin()
-            asyncio.get_running_loop().call_soon(self.flush)
+            self._pass.add(Stage.PUBLISH, self.flush)
         self.batch += messages
         self._tags.append(tag)
         for route, data, _ in messages:

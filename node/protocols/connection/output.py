@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Iterator
 from enum import IntEnum, auto
 
+from cluster.loop_pass import Stage, running_pass
 from node.base.system_calls import unsent_bytes
 from node.base.work.runners import PacedWork
 from node.base.work.steps import Steps
@@ -63,6 +64,7 @@ class Output:
         self.has_room = True
         self.sent_bytes = 0
         self._transport = transport
+        self._pass = running_pass()
         self._connection = connection
         self._budget = budget
         self._frames: list[bytes] = []  # for the next `flush`
@@ -90,7 +92,7 @@ class Output:
 
     def _collect(self, frames: bytes) -> None:
         if not self._frames:
-            asyncio.get_running_loop().call_soon(self.flush)
+            self._pass.add(Stage.WRITE, self.flush)
         self._frames.append(frames)
         self._frames_bytes += len(frames)
         if self._frames_bytes >= TURN_BYTES_HIGH:

@@ -21,6 +21,7 @@ from math import inf
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import StorageError
+from cluster.loop_pass import Stage, running_pass
 from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import QUEUE_UPDATE_US
@@ -55,11 +56,12 @@ class Dispatcher:
         self._leaders = LeaderTable(
             local, topic_id, reader, node, self._request_update, self._defer_update, self._run
         )
-        self._loop = asyncio.get_running_loop()
+        self._pass = running_pass()
 
         self._requests = UpdateRequests()
         self._timers = QueueTimers()
-        self._in_flight: list[QueueLeader] | None = None  # the queues in the proposed command
+        self._in_flight: list[QueueLeader] = []  # the queues in the proposed command
+        self._proposal: asyncio.Future[object] | None = None  # the result of that command
         self._backoff_timer = Timer()  # blocks proposals after Raft has refused one
         self._is_run_scheduled = False
         self._has_store_changed = False  # since the last run
@@ -145,7 +147,7 @@ class Dispatcher:
     def _run_soon(self) -> None:
         if not self._is_run_scheduled and not self.has_ended:
             self._is_run_scheduled = True
-            self._loop.call_soon(self._run)
+            self._pass.add(Stage.LEASE, self._run)
 
     # --- proposing updates -----------------------------------------------------------------------
 
@@ -161,7 +163,10 @@ class Dispatcher:
             if changes.count != self._transaction_changes:
                 self._follow_transactions(changes)
             self._send_leases(self._leaders.busy.values())
-        if self._in_flight is None and self._requests.pending:
+        if self._proposal is not None:
+            if self._proposal.done():  # Its outcomes then travel with the leases.
+                self._proposal_ended(self._proposal)
+        elif self._requests.pending:
             try:
                 self._propose()
             except StorageError as error:
@@ -232,13 +237,16 @@ class Dispatcher:
             self._backoff_timer.start(_BACKOFF_S, self._run_soon)
             return
         self._in_flight = leaders
+        self._proposal = future
         future.add_done_callback(self._proposal_ended)
 
     def _proposal_ended(self, future: asyncio.Future[object]) -> None:
         """Passes the outcomes of the command in flight to its queues, or ends the dispatcher."""
+        if future is not self._proposal:
+            return  # `_run` has seen the result first.
         leaders = self._in_flight
-        assert leaders is not None
-        self._in_flight = None
+        self._in_flight = []
+        self._proposal = None
         error = future.exception()
         if error is not None:
             # All requests are idempotent, so their callers repeat them at the new leader.
@@ -287,7 +295,7 @@ class Dispatcher:
         return grants
 
     def _propose_lingering(self) -> None:
-        if self._requests.lingering and self._in_flight is None and not self._end_if_deposed():
+        if self._requests.lingering and not self._in_flight and not self._end_if_deposed():
             self._propose()
 
     @property

@@ -19,6 +19,7 @@ from typing import Any
 
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from cluster.loop_pass import Stage, running_pass
 from cluster.pump import Pump, Wait, wait_for
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -40,6 +41,7 @@ from node.v1 import consume_pb2 as pb
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
 HandleResponse = Callable[[pb.ConsumeLinkResponse], Wait | None]
+_Outcomes = asyncio.Future[bytes]
 
 _BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
 # The next batch is not read in the iterations that encode and write a large one.
@@ -65,10 +67,9 @@ class LeaderLink:
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._responses: deque[pb.ConsumeLinkResponse] = deque()
         self._pump = Pump()
-        self._loop = asyncio.get_running_loop()
+        self._pass = running_pass()
         self._is_output_due = False
-        self._pending_acks = 0
-        self._was_renewed = False  # The last acknowledgement got its next lease without an entry.
+        self._pending_acks: dict[_Outcomes, list[Callable[[bytes], None]]] = {}  # their answers
 
     def send(self, request: pb.ConsumeLinkRequest) -> None:
         """Handles a request. Raises RequestRefused unless the first one is `open`."""
@@ -169,20 +170,17 @@ class LeaderLink:
 
         A failure needs no answer: the consumer is detached, and its node repeats the request.
         """
-
-        def ended(outcomes: asyncio.Future[bytes]) -> None:
-            self._pending_acks -= 1
-            if outcomes.exception() is None:
-                answer(outcomes.result())
-                self._pump.advance()  # The answer shares a frame with the deliveries of its entry.
-
         if (attached := self._attached.get(partition)) is None:
             return False
-        self._pending_acks += 1
-        result = attached.leader.acknowledge(request, attached.consumer, terms)
-        result.add_done_callback(ended)
-        self._was_renewed = bool(attached.consumer.unsent)
-        return self._was_renewed
+        outcomes = attached.leader.acknowledge(request, attached.consumer, terms)
+        self._pending_acks.setdefault(outcomes, []).append(answer)
+        outcomes.add_done_callback(self._answer_acks)
+        return bool(attached.consumer.unsent)
+
+    def _answer_acks(self, outcomes: _Outcomes) -> None:
+        for answer in self._pending_acks.pop(outcomes, ()):
+            if outcomes.exception() is None:
+                answer(outcomes.result())
 
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)
@@ -229,6 +227,7 @@ class LeaderLink:
         result.number = number
         result.outcomes = outcomes
         self._responses.append(response)
+        self._write_soon()
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
@@ -247,20 +246,20 @@ class LeaderLink:
         self._write_soon()
 
     def _write_soon(self) -> None:
-        """Writes in a later iteration of the loop, when the caller has finished its changes."""
-        if self._is_output_due:
-            return
-        self._is_output_due = True
-        if self._pending_acks and not (self._responses or self._was_renewed):
-            # The result of an entry follows its leases by one iteration of the loop. If it is sent
-            # first, both can reach the consumer in one message.
-            self._loop.call_soon(self._loop.call_soon, self._pump.advance)
-        else:
-            self._loop.call_soon(self._pump.advance)
+        """Writes when the caller has finished its changes."""
+        if not self._is_output_due:
+            self._is_output_due = True
+            self._pass.add(Stage.SEND, self._write)
+
+    def _write(self) -> None:
+        """Answers first, so that an entry's outcomes and leases can share a message."""
+        while self._pending_acks and (oldest := next(iter(self._pending_acks))).done():
+            self._answer_acks(oldest)
+        self._is_output_due = False
+        self._pump.advance()
 
     def _write_some(self, handle: HandleResponse) -> Wait | None:
         """Serves the partitions in turn, one message each."""
-        self._is_output_due = False
         for _ in range(_BURST_MESSAGES_MAX):
             if self._responses:
                 wait = handle(self._responses.popleft())
