@@ -26,6 +26,7 @@ import uvloop
 
 from bench.client_libraries import compare_clients
 from bench.cluster import ClusterFailed
+from bench.compare.capacity import capacity
 from bench.compare.command import compare
 from bench.counts.command import counts
 from bench.lines import short, table
@@ -207,6 +208,7 @@ def _scenario(name: str) -> click.Command:
     return command
 
 
+main.add_command(capacity)
 main.add_command(compare)
 main.add_command(counts)
 main.add_command(worst_input)

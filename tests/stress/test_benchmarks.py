@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 from dataclasses import asdict
 
@@ -83,3 +84,12 @@ async def test_every_worst_input_gets_its_expected_answer(module: str) -> None:
     lines = [json.loads(line) for line in output.splitlines()]
     assert [line for line in lines if line["failed"]] == []
     assert max(line["hold_ms"] for line in lines) > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+async def test_capacity_is_reported_per_worker() -> None:
+    output = await _bench("capacity", "--queues=3", "--rounds=1", "--seconds=2", "--warmup=1", "90")
+    delivered, per_worker = map(int, re.findall(r"(\d+)/s (?:delivered|per worker)", output))
+    assert per_worker > 0
+    assert delivered == pytest.approx(3 * per_worker, abs=2)
