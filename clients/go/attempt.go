@@ -119,7 +119,7 @@ func (a *attempt) failure(err error) *Error {
 		c.failed(a.node, e, 2*time.Second)
 	case e.blamesNode():
 		c.failed(a.node, e, 0)
-	case e.Reason == "NO_LEADER":
+	case e.Reason == "NO_LEADER", e.Reason == "OUTCOME_UNKNOWN": // The node may be cut off from the others.
 		c.demote(a.node)
 	}
 	return e

@@ -397,8 +397,8 @@ class Connection:
         if error.reason in _TRY_ANOTHER_NODE:
             now = asyncio.get_running_loop().time()
             return max(0.0, self.pick().retry_at - now)
-        if error.reason == "NO_LEADER" and node is self._current:
-            self._current = None  # others may know one
+        if error.reason in ("NO_LEADER", "OUTCOME_UNKNOWN") and node is self._current:
+            self._current = None  # It may be cut off from the others.
         if error.retry_after_ms is not None:
             return error.retry_after_ms / 1000
         return backoff_s(failures, self.rng)

@@ -158,3 +158,13 @@ async def test_a_leader_that_stood_still_expires_no_lease(cluster: SimCluster) -
         assert new.value == b"new"
         new.ack()
         assert not await consumer.getmany(timeout_ms=5_000), "they came again"
+
+
+@pytest.mark.longer
+@with_topic
+async def test_a_client_leaves_a_node_that_cannot_reach_the_controller(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        endpoint = client.connection.pick().endpoint
+        (used,) = (n for n, node in cluster.nodes.items() if node.client_endpoint == endpoint)
+        cluster.network.isolate(used, cluster.nodes)
+        assert (await client.send("t", b"")).offset == 0

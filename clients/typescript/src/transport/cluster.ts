@@ -86,7 +86,8 @@ export class Cluster implements NodeContext {
       const isNodeFault = node.failed(error) || (await this.othersAccept(node, error));
       const mayRetry =
         error.retriable || (once ? isNodeFault && error.outcomeKnown : isNodeFault || isTransient(error));
-      if (error.reason === "NO_LEADER") this.#current = undefined;
+      // Such a node may be cut off from the others.
+      if (error.reason === "NO_LEADER" || error.reason === "OUTCOME_UNKNOWN") this.#current = undefined;
       // Quotas are per node, so a throttled request stays where it is.
       if (error.reason !== "THROTTLED") node = this.pick();
       const waitMs = isNodeFault ? Math.max(0, node.retryAt - now()) : (error.retryAfterMs ?? backoffMs(failures));

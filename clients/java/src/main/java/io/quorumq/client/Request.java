@@ -103,7 +103,8 @@ final class Request<Q, R> {
       return;
     }
     inDoubt |= !error.isOutcomeKnown();
-    if (error.is("NO_LEADER")) {
+    // Such a node may be cut off from the others.
+    if (error.is("NO_LEADER") || error.is("OUTCOME_UNKNOWN")) {
       cluster.rotate();
     }
     long delay = retries.failed(node, error);
