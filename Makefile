@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint lint-darwin released format test test-integration test-in-process test-all \
-  test-summary lint-benchmarks stress test-install test-compatibility \
+  test-summary coverage lint-benchmarks stress test-install test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
   test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels lock clean
@@ -89,7 +89,8 @@ BEYOND_QUICK = ($(TIER)) and (longer or exhaustive)
 
 PYTEST = $(PY) -m pytest -q -m '$(TIER)'
 # In-process tests are bound by the CPU, so they get one worker per core.
-PYTEST_IN_PROCESS = $(PYTEST) --numprocesses auto --maxprocesses 8 --dist worksteal
+ALL_CORES := --numprocesses auto --maxprocesses 8 --dist worksteal
+PYTEST_IN_PROCESS = $(PYTEST) $(ALL_CORES)
 # Tests of real nodes often wait for elections and timeouts, so a few run at once even on two
 # cores. Each worker shares one cluster between its tests, and a file stays on one worker.
 CLUSTERS ?= 3
@@ -112,6 +113,14 @@ test-all: setup ## Run every test in stages, resuming an earlier run on this com
 
 test-summary: setup ## List each stage of test-all with its commit and result
 	@$(RUN_STAGES) --summary
+
+# Tracing is slow before Python 3.14, so this omits the exhaustive tier and allows each test longer.
+COVERAGE_TESTS ?= $(addprefix tests/,unit/cluster unit/partition unit/store scenarios simulation)
+coverage: EXHAUSTIVE =
+coverage: setup ## List the branches of replication and storage that COVERAGE_TESTS do not reach
+	$(PY) -m coverage erase
+	$(PY) -m coverage run -m pytest -q -m '$(TIER)' $(ALL_CORES) --timeout 900 $(COVERAGE_TESTS); \
+	  status=$$?; $(PY) -m coverage combine --quiet && $(PY) -m coverage report && exit $$status
 
 # These tests mostly wait.
 test-compatibility: CLUSTERS = 4

@@ -49,6 +49,7 @@ def all_stages() -> Iterator[Stage]:
     for target in _CHECKS:
         yield Stage(target, [[*_MAKE, target]])
     yield from _pytest_stages()
+    yield Stage("coverage", [[*_MAKE, "coverage"]])
     for target in TARGETS:
         yield Stage(f"fuzzing/{target}", [[*_MAKE, "fuzz", f"FUZZ_TARGETS={target}"]])
     _, mixes = SUITES["full"]
