@@ -115,7 +115,8 @@ test-summary: setup ## List each stage of test-all with its commit and result
 	@$(RUN_STAGES) --summary
 
 # Tracing is slow before Python 3.14, so this omits the exhaustive tier and allows each test longer.
-COVERAGE_TESTS ?= $(addprefix tests/,unit/cluster unit/partition unit/store scenarios simulation)
+COVERAGE_TESTS ?= $(addprefix tests/,unit/cluster unit/partition unit/store scenarios simulation) \
+  $(wildcard tests/conformance/test_storage_* tests/conformance/test_transport*)
 coverage: EXHAUSTIVE =
 coverage: setup ## List the branches of replication and storage that COVERAGE_TESTS do not reach
 	$(PY) -m coverage erase
