@@ -24,10 +24,9 @@ from cluster.pages import PAGE
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_codec import CATALOG_CODEC
 from node.store.metadata.shared.model import SHARED_GROUPS, instance_id
-from node.store.metadata.topics.commands import CreateTopic
 from node.store.metadata.topics.model import SHARED_TOPIC, TopicCounters
 from node.store.metadata.topics.topic_settings import FEATURE_LEVEL
-from node.store.salvage.catalog_pages import CatalogPages, bare_topic, plain_settings, raise_counter
+from node.store.salvage.catalog_pages import CatalogPages, bare_topic, raise_counter
 from node.store.salvage.pages import StoredPages
 from node.store.salvage.replica import StoredReplica
 
@@ -117,24 +116,32 @@ class SalvagedCatalog:
         )
         self.catalog.restore(())
         self._basis = _Basis.FRAGMENTS
-        self._apply(c.Found(cluster_id=cluster_id, members=(me,)))
+        self.is_rebuilt = True
+        counters = self.catalog.counters
+        stamp = c.CatalogStamp(log_time_ms=counters.log_time_ms, wall_ms=counters.wall_ms)
+        self.catalog.apply(c.Found(cluster_id=cluster_id, members=(me,)), stamp)
         (member,) = self.catalog.members()
         return member
 
-    def adopt(self, group_id: int, node_id: int) -> str | None:
-        """Creates a topic whose only partition is the group. Returns its name, or None if the node
-        may hold no new replicas. The group must be newer than all others."""
-        # CreateTopic takes its group id from this counter.
-        self.catalog.put(replace(self.catalog.counters, next_group_id=group_id))
-        name = f"default/salvaged-{group_id}"
-        command = CreateTopic(
-            name=name,
-            partitions=1,
-            replication_factor=1,
-            settings=plain_settings(self.catalog),
-            assignment=(node_id,),
+    def adopt(self, group_id: int, node_id: int) -> str:
+        """Creates a topic whose only partition is the group, and returns its name. The group must
+        be newer than all others. Its records exist already, so no quota or limit applies."""
+        catalog = self.catalog
+        number = catalog.take_number("next_topic", of=TopicCounters)
+        topic = bare_topic(catalog, number, self._unused_name(f"default/salvaged-{group_id}"), 0)
+        catalog.put(replace(catalog.counters, next_group_id=group_id))
+        group_ids = create_groups(
+            catalog, owner=number, replication_factor=1, assignment=(node_id,)
         )
-        return None if isinstance(self._apply(command), c.CatalogRefused) else name
+        catalog.put(replace(topic, replication_factor=1, group_ids=group_ids, is_shared=False))
+        self.is_rebuilt = True
+        return topic.name
+
+    def _unused_name(self, name: str) -> str:
+        """A backup or a mirror may have brought the name from another salvaged cluster."""
+        while self.catalog.topic_by_name(name) or self.catalog.hidden_topic(name):
+            name += "-new"
+        return name
 
     def skip_topic_numbers(self, last: int) -> None:
         """Gives later topics numbers above `last`, which a stored shared topic may have."""
@@ -173,7 +180,9 @@ class SalvagedCatalog:
         creates the topic if the catalog lacks it, and returns the topic's name."""
         catalog = self.catalog
         topic = catalog.topic(number)
-        topic = topic or bare_topic(catalog, number, f"default/salvaged-shared-{number}", slot)
+        if topic is None:
+            name = self._unused_name(f"default/salvaged-shared-{number}")
+            topic = bare_topic(catalog, number, name, slot)
         self.is_rebuilt = True
         catalog.put(replace(topic, group_ids=(instance_id(number, slot),)))
         catalog.take_changes()
@@ -189,9 +198,3 @@ class SalvagedCatalog:
             self.catalog.skip_forgotten_ids()
             machine.mark_all_changed()
             self._stored.rewrite(machine.freeze(), machine.live_index(), replica_id)
-
-    def _apply(self, command: c.CatalogCommand) -> c.CatalogReply:
-        self.is_rebuilt = True
-        counters = self.catalog.counters
-        stamp = c.CatalogStamp(log_time_ms=counters.log_time_ms, wall_ms=counters.wall_ms)
-        return self.catalog.apply(command, stamp)

@@ -194,8 +194,8 @@ class Replicas:
     def _adopt(self, salvaged: SalvagedCatalog, group_id: int, me: Member) -> None:
         """Gives a topic to a group that the catalog lacks, or frees its id if it has no records."""
         batch = self._engine.new_batch()
-        has_records = has_appends(StoredReplica(self._engine, group_id))
-        if has_records and (name := salvaged.adopt(group_id, me.node_id)):
+        if has_appends(StoredReplica(self._engine, group_id)):
+            name = salvaged.adopt(group_id, me.node_id)
             self.findings.append(f"the records of a partition with no known topic are in {name}")
             batch.delete(keys.group_key(group_id, keys.IDENTITY))
         else:

@@ -7,12 +7,14 @@ from contextlib import suppress
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.nodes import recovery
 from node.store.storage import keys
 from quorumq import QuorumqError
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import FORGETTABLE_BATCHES, SimCluster
 from tests.simulation.harness import simulated
+from tests.simulation.shared.harness import checkpoint, salvage
 from tests.tiers import tiered
 
 PARTITIONS = 3
@@ -185,3 +187,27 @@ async def test_a_single_node_loses_only_the_records_whose_rows_are_lost(cluster,
         await client.send("t", b"new")
         if await client.admin.list_subscriptions("t"):
             assert await drained(client) >= {*after.values(), b"new"} - acked
+
+
+@pytest.mark.parametrize("obstacle", ["quota", "name"])
+@simulated(nodes=1, checkpoint_entries_max=1_000)
+async def test_an_outdated_catalog_cannot_refuse_the_records_of_a_lost_topic(cluster, *, obstacle):
+    node = cluster.nodes[1]
+    other = "salvaged-3" if obstacle == "name" else "other"
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.create_topic(other)
+        await client.send(other, b"other")
+        if obstacle == "quota":
+            await client.security.set_quota(namespace="default", partitions_max=1)
+        await checkpoint(cluster)
+        await client.admin.create_topic("team/t")
+        await client.send("team/t", b"kept")
+    entries = keys.group_key(CONTROLLER_GROUP_ID, keys.ENTRY)
+    lost = [key for key, _ in node.engine.scan(entries, keys.prefix_end(entries))]
+
+    (finding,) = await salvage(cluster, lost=lost)
+
+    _, name = finding.split(" with no known topic are in ")
+    async with await ClusterBackend(cluster).connect() as client:
+        assert [r.value async for r in client.reader(name, follow=False)] == [b"kept"]
+        assert [r.value async for r in client.reader(other, follow=False)] == [b"other"]
