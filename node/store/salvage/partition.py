@@ -29,7 +29,7 @@ from node.partition.offset_bits import bits_at, inclusive_ranges, range_bits, ra
 from node.partition.redis_streams.changes import concerns_only_expiry, repeat_expiry_rules
 from node.partition.redis_streams.expiry import Expiry
 from node.partition.redis_streams.removal import Range, removable_ranges, remove_ranges
-from node.partition.transaction_steps import abort_transactions
+from node.partition.transaction_steps import end_transaction
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import Subscription
 from node.store.replica import codec
@@ -259,9 +259,8 @@ def _remove_lost_records(
 ) -> None:
     """Removes the unreadable records from the machine and the index, and notes them in `loss`."""
     ranges = sorted(missing_records(stored, machine, index))
-    if ranges and ranges[-1][1] > machine.stable_offset:
-        abort_transactions(machine)  # Only stable records can be removed.
-    for first, end in removable_ranges(machine, ranges):
+    aborted = _abort_transactions_below(machine, ranges[-1][1]) if ranges else []
+    for first, end in sorted([*removable_ranges(machine, ranges), *aborted]):
         if loss.lost_offsets and loss.lost_offsets[-1][1] == first:
             first, _ = loss.lost_offsets.pop()
         loss.lost_offsets.append((first, end))
@@ -273,6 +272,16 @@ def _remove_lost_records(
         if is_remote or not machine.stored_bits(row.base_offset, row.record_count):
             index.delete_rows(batch, [row])
     stored.engine.write(batch)
+
+
+def _abort_transactions_below(machine: PartitionMachine, offset: int) -> list[Range]:
+    """Makes the records below the offset stable, since only those can be removed. Returns the
+    aborted records, which count as lost because their coordinator may have decided to commit."""
+    aborted = list[Range]()
+    while machine.stable_offset < offset and (blocking := machine.transactions.blocking()):
+        aborted += ((first, end) for first, end, _ in blocking.ranges())
+        end_transaction(machine, blocking.ref, is_committed=False)
+    return aborted
 
 
 def _command(entry: Entry) -> c.Command | None:
