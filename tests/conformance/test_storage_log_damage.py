@@ -24,7 +24,7 @@ from tests.conformance.log_harness import (
     entry_key,
     opened,
 )
-from tests.conformance.storage_backends import BACKENDS, Backend, command, commands
+from tests.conformance.storage_backends import BACKENDS, Backend, MemoryBackend, command, commands
 from tests.simulation.memory_engine import MemoryEngine
 
 
@@ -151,3 +151,17 @@ def test_damage_in_what_a_broken_catch_up_left_is_no_loss() -> None:
     engine.damage_block(entry_key(9, generation=1))
     reopened = RaftLog(engine, GROUP)
     assert (reopened.last_index, reopened.staged_index) == (3, 0)
+
+
+@pytest.mark.parametrize("is_unreadable", [False, True])
+def test_an_entry_that_is_lost_while_the_log_is_open_is_named_for_repair(is_unreadable) -> None:
+    backend = MemoryBackend(Path())
+    append(backend, opened(backend), commands(1, 10))
+    log = opened(backend)
+    if is_unreadable:
+        backend.memory.damage_block(entry_key(4))
+    else:
+        backend.engine.open_batch().delete(entry_key(4))
+    with pytest.raises(CorruptEntry) as caught:
+        log.entries(1, 10, BIG)
+    assert caught.value.index == 4

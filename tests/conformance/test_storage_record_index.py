@@ -11,6 +11,7 @@ import pytest
 
 from cluster.interfaces import CorruptRow
 from node.store.storage import keys
+from node.store.storage.deleting import POINT_DELETES_MAX
 from node.store.storage.record_index import RecordIndex, RecordRow
 from tests.conformance.storage_backends import BACKENDS, Backend
 from tests.tiers import tiered
@@ -138,3 +139,13 @@ def test_a_row_of_an_unknown_form_is_refused(backend: Backend, value: bytes) -> 
     backend.engine.write(batch)
     with pytest.raises(CorruptRow, match="3"):
         index.find(0)
+
+
+@pytest.mark.parametrize("count", [POINT_DELETES_MAX, POINT_DELETES_MAX + 1])
+def test_deleting_rows_spares_their_neighbours(backend: Backend, count: int) -> None:
+    index = RecordIndex(backend.engine, GROUP)
+    rows = [row(3 * number, 3) for number in range(count + 2)]
+    put(backend, index, rows)
+    index.delete_rows(backend.engine.open_batch(), rows[1:-1])
+    assert list(index.rows(0)) == [rows[0], rows[-1]]
+    assert index.find(3) == rows[-1]

@@ -233,3 +233,14 @@ async def test_a_consumer_needs_its_right_and_loses_a_blocked_read_with_it(world
     await world.revoke("worker", f"consume {TOPIC} g")
     with refused("PERMISSION_DENIED"):
         await blocked
+
+
+@with_backups(nodes=1)
+async def test_delref_removes_only_the_deleted_entries_from_the_pending_list(scene):
+    redis = await group_of_one(scene)
+    await redis.fill(4)
+    await redis.read("a")
+    assert await redis("XDELEX s DELREF IDS 1 3") == [1]
+    assert await redis("XTRIM s MINID 2 DELREF") == 1
+    assert [one[0] for one in await redis("XPENDING s g - + 10")] == [b"2-0", b"4-0"]
+    assert await redis("XRANGE s - +") == [entry(2), entry(4)]

@@ -8,9 +8,11 @@ import pytest
 from cluster.interfaces import LostDurableData
 from node.store.salvage.checksums import Damage
 from node.store.salvage.rows import SurvivingRows
+from node.store.salvage.wal import read_batches
 from node.store.storage.engine import EngineSettings, RocksEngine
 from node.store.storage.folder import ENGINE, MARK
 from node.store.storage.keys import COMMIT_NUMBER
+from node.store.storage.wal_format import HEAD, TAG_BYTES
 from tests import file_damage
 from tests.tiers import tiered
 
@@ -131,3 +133,15 @@ def test_a_truncated_manifest_does_not_make_rocksdb_delete_tables(tmp_path):
     with pytest.raises(LostDurableData, match="manifest"):
         RocksEngine.open(copy / ENGINE, mark_path=copy / MARK)
     assert any((copy / ENGINE).glob("*.sst"))
+
+
+def test_any_flipped_bit_in_the_header_of_a_logged_batch_is_corrected(crashed, tmp_path):
+    original = max(crashed[0].glob(file_damage.KINDS["wal"]))
+    content = original.read_bytes()
+    first_batch = next(read_batches(original, Damage()))
+    log = tmp_path / original.name
+    for bit in range(8 * (HEAD.size + TAG_BYTES)):
+        flipped = bytearray(content)
+        flipped[bit // 8] ^= 1 << bit % 8
+        log.write_bytes(flipped)
+        assert next(read_batches(log, Damage())) == first_batch, bit
