@@ -334,22 +334,28 @@ class ExchangePublisher(OrderedPublisher):
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
 
     def _must_await_answers(self) -> bool:
-        # A consumer's acknowledgements would wait behind the messages that it publishes.
-        if self._unanswered_bytes < _SLOWED_BYTES_MAX or self._context.client.acknowledges:
+        if self._unanswered_bytes < _SLOWED_BYTES_MAX:
             return False
-        return self._pauses.slows(self._sequence.last_topics)
+        # The acknowledgements that would drain these queues arrive behind the caller's messages.
+        consumed = set(self._context.client.acknowledged_queues.values())
+        topics = self._sequence.last_topics
+        return self._pauses.slows(topic for topic in topics if topic.topic_id not in consumed)
 
     async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
         """Waits until messages that were routed earlier can be stored."""
         if not self.has_room:
             await self.room()
-        if self._pauses.slowed and not self._context.client.acknowledges:
-            await self._pauses.wait(self._core.copies.topics_of(messages))
 
         async def routes() -> Iterator[Route]:
             return (message.route for message in messages)
 
         await self.await_disk(routes, lambda found: found)
+
+    async def pause_after_commit(self, messages: Sequence[RoutedMessage]) -> None:
+        """Applies flow control to a transaction. The caller must first finish its settlements, or
+        its consumers would count as waiting for the broker, and prolong the pause."""
+        if self._pauses.slowed:
+            await self._pauses.wait(self._core.copies.topics_of(messages))
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""

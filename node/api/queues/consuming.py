@@ -100,6 +100,7 @@ class Consumption:
         if (ticket := self._ticket) is not None:
             self._ticket = None
             self.source.detach(self)
+            ticket.context.client.acknowledged_queues.pop(self, None)
             ticket.__exit__()
         if self._pause is not None:
             self._pause.cancel()
@@ -179,8 +180,9 @@ class ConsumingApi:
             except BaseException:
                 ticket.__exit__()
                 raise
-            context.client.acknowledges |= not receiver.is_auto_ack
             consumption = Consumption(source, receiver, ticket, self._quotas)
+            if not receiver.is_auto_ack:
+                context.client.acknowledged_queues[consumption] = queue.storage_id
             try:
                 await source.attach(consumption, is_exclusive=is_exclusive, options=options)
                 if ticket.revocation is not None:
@@ -200,7 +202,6 @@ class ConsumingApi:
             if wait_s := self._quotas.wait_s(context.principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
             await self._authorize(queue, ticket)
-            context.client.acknowledges = True
             source = queue.source(0)
             message, ready = await source.take()
             if message is None:

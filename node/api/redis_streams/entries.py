@@ -274,6 +274,7 @@ class StreamEntriesApi:
                 result = await self._service.change(*single_change, Deadline.of(context))
                 for expiry in expiries:
                     expiry.outcomes[:] = result.expiry_outcomes
+                await self._pause_after(additions, context)
                 return [list(added_of(result)) for _ in additions]
             outcomes: list[list[IdOrFailure]] = [[] for _ in additions]
             planned: list[PlannedBatch] = []
@@ -286,7 +287,15 @@ class StreamEntriesApi:
             await transactions.commit_planned(planned, acks, context)
             for (writer, entries), added in zip(additions, outcomes, strict=True):
                 await self._trim_committed(writer, entries, added, context)
+            await self._pause_after(additions, context)
             return outcomes
+
+    async def _pause_after(
+        self, additions: Sequence[AdmittedEntries], context: RequestContext
+    ) -> None:
+        if self._service.pauses.slowed:
+            topics = [writer.topic for writer, _ in additions]
+            await self._service.pauses.wait(topics, Deadline.of(context).at)
 
     @_retried_in_successor
     async def change(

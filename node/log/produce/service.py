@@ -127,7 +127,7 @@ class ProduceService:
         topic, shares = await self.resolver.resolve(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
         answer = partial(_set_response, answered)
-        # An open transaction holds back later records, so a pause would delay the consumers too.
+        # A transaction is slowed by `StepRunner.pace`, which knows its timeout.
         if self.node.pauses.slowed and transaction is None:
             answer = partial(self.node.pauses.delay, [topic], deadline.at, answer)
         batches = self.resolver.batches(

@@ -110,7 +110,7 @@ class RedisStreamService:
         gate: Gate,
     ) -> None:
         self._gate = gate
-        self._pauses = leader.pauses
+        self.pauses = leader.pauses
         self._router = router
         self._random = random
         expiry = StreamExpiry(cluster, router, access, leader.change, events, tasks)
@@ -240,7 +240,7 @@ class RedisStreamService:
         request.change.writer = self._first_writer + writer
         request.change.number = next(self._numbers)
         try:
-            return await self._router.ask(group_id, self._change, request, deadline)
+            result = await self._router.ask(group_id, self._change, request, deadline)
         except DeletedInDoubt as refused:  # The change must not be repeated in a successor.
             raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
         except RequestRefused as refused:
@@ -248,6 +248,9 @@ class RedisStreamService:
             if is_missing and (topic := self._router.catalog.topic_by_name(request.topic)):
                 await self._router.latest(topic)  # The leader has learned of a RENAME first.
             raise
+        if result.pause_ms and (topic := self._router.catalog.topic_by_name(request.topic)):
+            self.pauses.begin(topic.number, result.pause_ms)
+        return result
 
     async def _store_next(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
         if len(lane[0].callers) > 1:
@@ -279,7 +282,6 @@ class RedisStreamService:
         if isinstance(outcomes, RequestRefused):
             waiting.answer([outcomes] * count)
         elif pause_ms and (topic := self._router.catalog.topic_by_name(waiting.batch.topic)):
-            self._pauses.begin(topic.number, pause_ms)
-            self._pauses.delay([topic], waiting.deadline.at, waiting.answer, outcomes)
+            self.pauses.delay([topic], waiting.deadline.at, waiting.answer, outcomes)
         else:
             waiting.answer(outcomes)

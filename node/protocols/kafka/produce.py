@@ -199,7 +199,12 @@ class KafkaProduce(KafkaModule):
         must_exist = call.version < _FIRST_ENLISTING_VERSION
         try:
             transaction = await self._transactions.join(
-                transactional_id, producer, names, call.context, must_exist=must_exist
+                transactional_id,
+                producer,
+                names,
+                call.context,
+                must_exist=must_exist,
+                is_paced=True,
             )
         except RequestRefused as refused:
             why = _not_enlisted(refused)

@@ -84,12 +84,13 @@ class ClientActivity:
     name: str = ""
     library: str = ""
     is_closed: bool = False  # Only the Redis adapter needs and sets this.
-    acknowledges: bool = False  # It has consumed from a queue with acknowledgements.
     published: int = 0
     delivered: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0
     streams: dict[OpenStream, None] = field(default_factory=dict)
+    # The `storage_id` of the queue of each attached consumer that sends acknowledgements.
+    acknowledged_queues: dict[object, str] = field(default_factory=dict)
     groups: dict[str, str] = field(default_factory=dict)  # The values are member ids.
     # The least recently used source comes first.
     sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
