@@ -172,6 +172,7 @@ class SharedSession:
 
     def forget(self, receipts: Sequence[Any]) -> None:
         """Stops counting records that a transaction has settled."""
+        self.session.credit.window.waited_us = self.waits.total_until_now_us()
         for lease, _ in receipts:
             if not lease.holdings.is_void:
                 lease.holdings.delivered -= 1

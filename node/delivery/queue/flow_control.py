@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable
 from functools import partial
 from math import exp
 
@@ -16,6 +17,7 @@ from node.base.background.timing import Timer
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.reserve import count_acknowledged
+from node.delivery.queue.targeting.scan import SelectorScan
 from node.log.produce.pauses import LaggingQueues
 from node.v1 import consume_pb2 as pb
 
@@ -33,6 +35,10 @@ BATCH_RECORDS_MIN = 10  # The same holds for a smaller pull, whose waiting does 
 _CALLERS_MAX = 256
 _BACKLOG_S = 0.05  # A backlog that is delivered in this time causes no pause.
 _PUBLISHED_SHARE = 0.75  # of the delivery rate, while the backlog is larger
+# Publishers get ahead before the first pause. Their share is lower while the backlog has grown by
+# more than is delivered in _EXCESS_S.
+_EXCESS_SHARE = 0.25
+_EXCESS_S = 0.5
 _BURST_S = 0.25  # Publishers can save up their share for this long.
 _RATE_S = 0.5  # the time constant of the average delivery rate
 
@@ -53,6 +59,9 @@ class WaitMeter:
         self._observed_at = now
         self._weight = waiting_weight(room, held, room_max)
 
+    def total_until_now_us(self) -> int:
+        return self.total_us + int(1e6 * self._weight * (self._now() - self._observed_at))
+
 
 def waiting_weight(room: int, held: int, room_max: int = _WINDOW_RECORDS_MIN) -> float:
     """Returns the share of a consumer's time that counts as waiting. It is the square of the empty
@@ -68,7 +77,7 @@ class FlowControl(ABC):
     only if the consumer exceeds _WAITING_SHARE. No pause lasts beyond it.
     """
 
-    def __init__(self, lagging: LaggingQueues, group_id: int, key: int | str) -> None:
+    def __init__(self, lagging: LaggingQueues, group_id: int, key: Hashable) -> None:
         self.is_active = False
         self._lagging = lagging
         self._group_id = group_id
@@ -76,6 +85,7 @@ class FlowControl(ABC):
         self._now = asyncio.get_running_loop().time
         self._timer = Timer()
         self._active_since = 0.0
+        self._initial_backlog = 0
         self._history_end = 0  # the count of deliveries at which the initial backlog is gone
         self._starved_until = 0.0  # the latest of all consumers
         self._paused_until = 0.0
@@ -96,6 +106,7 @@ class FlowControl(ABC):
         if not self.is_active:
             self.is_active = True
             self._active_since = now
+            self._initial_backlog = ready
             self._history_end = delivered + ready
             self._lagging.setdefault(self._group_id, {})[self._key] = self._charge
             self._timer.start(PAUSE_S_MAX, self._review)
@@ -119,7 +130,9 @@ class FlowControl(ABC):
         if self._starved_until <= now or not self._has_consumers():
             return 0.0
         record_s = self._rate.record_s
-        paid_at = max(self._paused_until, now - _BURST_S) + records * record_s / _PUBLISHED_SHARE
+        has_excess = (ready - records - self._initial_backlog) * record_s > _EXCESS_S
+        share = _EXCESS_SHARE if has_excess else _PUBLISHED_SHARE
+        paid_at = max(self._paused_until, now - _BURST_S) + records * record_s / share
         drained_at = now + ready * record_s - _BACKLOG_S
         self._paused_until = min(paid_at, drained_at, self._starved_until)
         return max(0.0, self._paused_until - now)
@@ -142,12 +155,86 @@ class FlowControl(ABC):
             del self._lagging[self._group_id]
 
 
-class QueueFlowControl(LeaderPart, FlowControl):
+class _AttachedFlowControl(LeaderPart, FlowControl):
+    """Finds the starved ones among attached consumers that share a backlog."""
+
+    def __init__(
+        self, context: QueueContext, lagging: LaggingQueues, group_id: int, key: Hashable
+    ) -> None:
+        LeaderPart.__init__(self, context)
+        FlowControl.__init__(self, lagging, group_id, key)
+
+    def take_report(self, consumer: AttachedConsumer, total_us: int) -> None:
+        """Takes the total of a shared session's WaitMeter."""
+        now = self._observe()
+        pace = consumer.pace
+        waited_s = (total_us - pace.waited_us) / 1e6
+        if self._rate.empty_at > pace.reported_at:
+            # Waiting at an empty queue shows neither that a consumer is starved nor the opposite.
+            waited_s = min(waited_s, _WAITING_SHARE * (now - pace.reported_at))
+        if pace.reported_at >= self._active_since:
+            self._consumer_waited(consumer, waited_s, pace.reported_at)
+        pace.waited_us = total_us
+        pace.reported_at = now
+
+    def time_settlement(
+        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
+    ) -> None:
+        """Measures the waiting of a native consumer, whose credit is unusable until `outcomes`."""
+        self._observe()
+        window = consumer.window_share
+        if self._rate.ready and window > _WINDOW_RECORDS_MIN:
+            records = count_acknowledged(self._queue.leases, consumer.number, request.settled, {})
+            share = _SETTLING_WEIGHT * min(1, records / window)
+            outcomes.add_done_callback(partial(self._settled, consumer, share, self._now()))
+
+    def _settled(self, consumer: AttachedConsumer, share: float, since: float, _: object) -> None:
+        self._consumer_waited(consumer, share * (self._now() - since), since)
+
+    def _consumer_waited(self, consumer: AttachedConsumer, waited_s: float, since: float) -> None:
+        pace = consumer.pace
+        pace.starved_until = self._after_waiting(pace.starved_until, waited_s, since)
+        self._starved_until = max(self._starved_until, pace.starved_until)
+
+
+class _SelectorFlowControl(_AttachedFlowControl):
+    """Serves the consumers of one selector. It measures progress in offsets, because publishers are
+    also charged for the records that do not match."""
+
+    def __init__(
+        self,
+        context: QueueContext,
+        lagging: LaggingQueues,
+        group_id: int,
+        scan: SelectorScan,
+        stopped: Callable[[SelectorScan], object],
+    ) -> None:
+        super().__init__(context, lagging, group_id, scan)
+        self._scan = scan
+        self._stopped = stopped
+        self._offset = 0  # It does not move back for a retry.
+
+    def _progress(self) -> tuple[int, int]:
+        self._offset = max(self._offset, self._scan.next_offset)
+        if not self._scheduler.targeting.is_behind(self._scan):
+            return self._offset, 0
+        return self._offset, self._store.machine.stable_offset - self._offset
+
+    def _has_consumers(self) -> bool:
+        return bool(self._scan.consumers) and self._consumers.presence.has_consumers
+
+    def stop(self) -> None:
+        super().stop()
+        self._stopped(self._scan)
+
+
+class QueueFlowControl(_AttachedFlowControl):
     """Finds the starved ones among a queue's attached consumers, pulls and Redis consumers."""
 
     def __init__(self, context: QueueContext, lagging: LaggingQueues, group_id: int) -> None:
-        LeaderPart.__init__(self, context)
-        FlowControl.__init__(self, lagging, group_id, context.queue.number)
+        super().__init__(context, lagging, group_id, context.queue.number)
+        self._context = context
+        self._selectors: dict[SelectorScan, _SelectorFlowControl] = {}  # the active ones
         self._read_records = 0  # by Redis consumers, which bypass the scheduler
         self._callers: dict[str | bytes, float] = {}  # the `starved_until` of each one that pulls
         self._pulls_starved_until = 0.0  # that of their average
@@ -166,6 +253,10 @@ class QueueFlowControl(LeaderPart, FlowControl):
     def stop(self) -> None:
         super().stop()
         self._callers.clear()
+
+    def end(self) -> None:
+        for flow in (self, *self._selectors.values()):
+            flow.stop()
 
     def group_read(self, consumer: bytes, records: int, since: float) -> None:
         """Works like `pulled` for a read of a Redis consumer group."""
@@ -204,44 +295,30 @@ class QueueFlowControl(LeaderPart, FlowControl):
         self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
     ) -> None:
         """Takes an acknowledgement that has just arrived."""
-        if outcomes.done():
-            return  # The leader has ended.
-        now = self._observe()
+        if outcomes.done() or (flow := self._flow_of(consumer)) is None:
+            return  # The leader has ended, or there is no backlog.
         if consumer.is_shared:
-            self._take_report(consumer, request.waited_us, now)
-        elif self._scheduler.supply.records:
-            self._time_settlement(consumer, request, outcomes)
+            flow.take_report(consumer, request.waited_us)
+        else:
+            flow.time_settlement(consumer, request, outcomes)
 
-    def _take_report(self, consumer: AttachedConsumer, total_us: int, now: float) -> None:
-        pace = consumer.pace
-        waited_s = (total_us - pace.waited_us) / 1e6
-        if self._rate.empty_at > pace.reported_at:
-            # Waiting at an empty queue shows neither that a consumer is starved nor the opposite.
-            waited_s = min(waited_s, _WAITING_SHARE * (now - pace.reported_at))
-        if pace.reported_at >= self._active_since:
-            self._consumer_waited(consumer, waited_s, pace.reported_at)
-        pace.waited_us = total_us
-        pace.reported_at = now
+    def committed(self, consumer: AttachedConsumer, total_us: int) -> None:
+        """Takes the report of a shared session that has acknowledged in a transaction."""
+        if total_us > consumer.pace.waited_us and (flow := self._flow_of(consumer)):
+            flow.take_report(consumer, total_us)
 
-    def _time_settlement(
-        self, consumer: AttachedConsumer, request: pb.SettleRequest, outcomes: asyncio.Future[bytes]
-    ) -> None:
-        """Measures the waiting of a native consumer, whose credit is unusable until `outcomes`."""
-        window = consumer.window_share
-        if window > _WINDOW_RECORDS_MIN:
-            records = count_acknowledged(self._queue.leases, consumer.number, request.settled, {})
-            share = _SETTLING_WEIGHT * min(1, records / window)
-            outcomes.add_done_callback(partial(self._settled, consumer, share, self._now()))
-
-    def _settled(self, consumer: AttachedConsumer, share: float, since: float, _: object) -> None:
-        self._consumer_waited(consumer, share * (self._now() - since), since)
-
-    def _consumer_waited(self, consumer: AttachedConsumer, waited_s: float, since: float) -> None:
-        if consumer.selector:
-            return  # It may be waiting because nothing matches.
-        pace = consumer.pace
-        pace.starved_until = self._after_waiting(pace.starved_until, waited_s, since)
-        self._starved_until = max(self._starved_until, pace.starved_until)
+    def _flow_of(self, consumer: AttachedConsumer) -> _AttachedFlowControl | None:
+        """Returns what follows the consumer's backlog, or None if it has recently had none."""
+        if not consumer.selector:
+            return self if self.is_active or self._scheduler.supply.records else None
+        targeting = self._scheduler.targeting
+        if (scan := targeting.scans.get((consumer.selector, consumer.limits))) is None:
+            return None
+        if scan not in self._selectors and targeting.is_behind(scan):
+            self._selectors[scan] = _SelectorFlowControl(
+                self._context, self._lagging, self._group_id, scan, self._selectors.pop
+            )
+        return self._selectors.get(scan)
 
 
 class _DeliveryRate:
@@ -252,7 +329,7 @@ class _DeliveryRate:
         self.empty_at = 0.0  # the end of the latest interval that began without one
         self._observed_at = 0.0
         self._delivered = 0
-        self._ready = 0
+        self.ready = 0
         self._records = 0.0
         self._seconds = 0.0
 
@@ -262,7 +339,7 @@ class _DeliveryRate:
         return self._seconds / self._records if self._records >= 1 else 0.0
 
     def observe(self, now: float, delivered: int, ready: int) -> None:
-        if self._ready:
+        if self.ready:
             elapsed_s = now - self._observed_at
             weight = exp(-elapsed_s / _RATE_S)
             self._records = weight * self._records + delivered - self._delivered
@@ -273,4 +350,4 @@ class _DeliveryRate:
             self.empty_at = now
         self._observed_at = now
         self._delivered = delivered
-        self._ready = ready
+        self.ready = ready

@@ -8,7 +8,7 @@ budget that other publishers share, and cannot make a batch fail.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from math import ceil, inf
 from typing import TypeVar
@@ -18,8 +18,8 @@ from node.store.metadata.topics.model import Topic
 
 T = TypeVar("T")
 
-# By group id, and queue number or reader: takes the number of appended records, returns a pause.
-LaggingQueues = dict[int, dict[int | str, Callable[[int], float]]]
+# By group id, and queue, selector or reader: takes the number of appended records, returns a pause.
+LaggingQueues = dict[int, dict[Hashable, Callable[[int], float]]]
 
 _SLOWED_S = 1.0  # A topic counts as slowed for this long after a pause, since more will follow.
 

@@ -12,10 +12,11 @@ import pytest
 
 from node.api.context import RequestContext
 from node.delivery.queue.flow_control import PAUSE_S_MAX
+from node.protocols.activemq.openwire.commands import WireQueue
 from node.protocols.amqp import methods as m
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.harness import simulated
-from tests.simulation.message_cost.clients import PROTOCOLS, Amqp, QueueCluster
+from tests.simulation.message_cost.clients import PROTOCOLS, Amqp, Native, OpenWire, QueueCluster
 from tests.simulation.network import NetworkFaults
 from tests.tiers import tiered
 
@@ -78,6 +79,11 @@ def delayed(cluster):
     return sum(broker.counters.delayed_confirmations for broker in cluster.brokers())
 
 
+async def until_idle(cluster):
+    tables = [node.services._producing.node.pauses for node in cluster.nodes.values()]
+    await cluster.until(lambda: not any(one.lagging or one.slowed for one in tables), "idleness")
+
+
 async def flood(channel, load):
     """Publishes without confirmations, as fast as the node reads."""
     while True:
@@ -102,10 +108,113 @@ async def test_ready_consumers_get_what_is_published(cluster, *, protocol):
     await load.receiving.close()
 
 
+async def assert_consumer_keeps_up(cluster, load, *jobs):
+    async with running(*jobs):
+        await asyncio.sleep(8)
+    assert load.consumed > 200
+    assert load.published - load.consumed <= 3 * BURST
+    assert delayed(cluster)
+
+
+async def amqp_transactions(load):
+    channel = await load.receiving.consumer.client.channel()
+    await channel.call(m.TxSelect())
+    while True:
+        for _ in range(BURST):
+            channel.publish("jobs")
+        await channel.call(m.TxCommit())
+        load.published += BURST
+
+
+async def jms_transactions(load):
+    client = load.receiving.consumer.client
+    while True:
+        transaction, _ = client.begin()
+        await client.send(WireQueue("jobs"), *"x" * BURST, transaction=transaction)
+        await client.commit(transaction)
+        load.published += BURST
+
+
+async def native_transactions(load):
+    while True:
+        async with load.sending.client.transaction() as transaction:
+            for _ in range(BURST):
+                transaction.send("jobs", b"x")
+        load.published += BURST
+
+
+@pytest.mark.parametrize(
+    ("protocol", "publish"),
+    [(Amqp, amqp_transactions), (OpenWire, jms_transactions), (Native, native_transactions)],
+)
+@with_slow_disks
+async def test_transactions_are_slowed(cluster, *, protocol, publish):
+    load = await Load.open(cluster, protocol)
+    await assert_consumer_keeps_up(cluster, load, publish(load), publish(load), load.consume())
+    await load.sending.close()
+    await load.receiving.close()
+
+
+@with_slow_disks
+async def test_a_consumer_that_acknowledges_in_transactions_keeps_up(cluster):
+    load = await Load.open(cluster)
+    channel = load.receiving.consumer
+    await channel.call(m.TxSelect())
+
+    async def consume():
+        while True:
+            for _ in range(WINDOW):
+                await load.receiving.consume()
+            await channel.call(m.TxCommit())
+            load.consumed += WINDOW
+
+    await assert_consumer_keeps_up(cluster, load, load.publish(WINDOW), consume())
+
+
+async def selecting_load(cluster, one_in):
+    """Returns a load that counts only the messages that its consumer's selector matches."""
+    load = await Load.open(cluster, OpenWire)
+    queue = WireQueue("jobs")
+    unselective = load.receiving.consumer
+    unselective.close()
+    load.receiving.consumer = await unselective.client.consume(queue, WINDOW, selector="n = 0")
+
+    async def send(count):
+        sends = (
+            load.sending.producer.send(queue, "x", properties={"n": number % one_in})
+            for number in range(count)
+        )
+        await asyncio.gather(*sends)
+        load.published += count // one_in
+
+    load.send = send
+    return load
+
+
+@with_slow_disks
+async def test_a_consumer_with_a_selector_gets_what_matches(cluster):
+    load = await selecting_load(cluster, one_in=2)
+    await assert_consumer_keeps_up(cluster, load, load.publish(2 * BURST), load.consume())
+    assert load.published > 400  # The backlog of other messages does not hold the publisher back.
+    await until_idle(cluster)
+
+
+@pytest.mark.parametrize(("one_in", "job_s"), [(BURST, 0), (2, 0.1)])
+@with_slow_disks
+async def test_few_matches_or_slow_work_delay_no_publisher(cluster, *, one_in, job_s):
+    load = await selecting_load(cluster, one_in)
+    async with running(load.publish(), load.consume(job_s)):
+        await asyncio.sleep(4)
+    assert load.consumed > 10
+    assert not delayed(cluster)
+
+
 @with_slow_disks
 async def test_a_publisher_without_confirmations_is_read_more_slowly(cluster):
     load = await Load.open(cluster)
     channel = await cluster.channel(load.publisher_node_id)
+    await channel.declare("replies")
+    await channel.consume("replies")  # Only a consumer of the slowed queue would exempt it.
     async with running(flood(channel, load), load.consume()):
         await asyncio.sleep(3)
         published, consumed = load.published, load.consumed
@@ -169,8 +278,7 @@ async def test_pauses_end_when_the_consumer_stops(cluster):
         before = delayed(cluster)
         await asyncio.sleep(1)
         assert delayed(cluster) == before
-    tables = [node.services._producing.node.pauses for node in cluster.nodes.values()]
-    await cluster.until(lambda: not any(one.lagging or one.slowed for one in tables), "idleness")
+    await until_idle(cluster)
 
 
 @with_slow_disks

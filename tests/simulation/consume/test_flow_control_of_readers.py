@@ -11,6 +11,7 @@ from tests.simulation.consume.test_flow_control import delayed, running
 from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
+from tests.simulation.kafka.transactions import SimulatedProducer, succeed
 from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.mqtt.harness import NEVER_EXPIRES
 from tests.simulation.network import NetworkFaults
@@ -65,6 +66,13 @@ class Redis(Load):
             ((_, entries),) = await call("XREADGROUP", *options, "STREAMS", "jobs", ">")
             ids = [entry_id for entry_id, _ in entries]
             await self.work(ids, partial(call, "XACK", "jobs", "g", *ids))
+
+
+class RedisMulti(Redis):
+    async def send(self):
+        additions = [("XADD", "jobs", "*", "a", "b")] * 40
+        *_, added = await self.client.pipeline(("MULTI",), *additions, ("EXEC",))
+        return len(added)
 
 
 class SqsBatches(Load):
@@ -126,6 +134,18 @@ class Kafka(Load):
             await asyncio.sleep(self.job_s)
 
 
+class KafkaTransactions(Kafka):
+    async def open(self, timeout_ms=60_000):
+        await super().open()
+        self.producer = SimulatedProducer(self.client)
+        await succeed(self.producer.init(timeout_ms))
+
+    async def send(self):
+        await asyncio.gather(*(succeed(self.producer.produce(*[b"x"] * 10)) for _ in range(8)))
+        await succeed(self.producer.end(commit=True))
+        return 80
+
+
 class PipelinedKafka(Kafka):
     async def publish(self):
         await asyncio.gather(*(Kafka.publish(self) for _ in range(16)))
@@ -145,14 +165,17 @@ def slow_reading(monkeypatch):
     monkeypatch.setattr(EncodedBatches, "of", slowly)
 
 
-@pytest.mark.parametrize("protocol", [Redis, SqsBatches, Mqtt, Kafka, PipelinedKafka])
+@pytest.mark.parametrize(
+    "protocol", [Redis, SqsBatches, Mqtt, Kafka, PipelinedKafka, RedisMulti, KafkaTransactions]
+)
 @with_slow_network
 async def test_ready_consumers_get_what_is_published(cluster, *, protocol):
     load = protocol(cluster)
     await load.open()
     async with running(load.publish(), load.consume()):
         await asyncio.sleep(3)
-        published, consumed = load.published, load.consumed
+        published = load.published
+        consumed = min(load.consumed, published)  # A delivery can precede its confirmation.
         await asyncio.sleep(6)
     assert load.consumed - consumed >= 0.9 * (load.published - published) > 50
     assert delayed(cluster)
@@ -178,6 +201,16 @@ async def test_the_waiting_of_slow_workers_does_not_add_up(cluster, *, names, jo
         await asyncio.sleep(5)
     assert load.published > 2 * load.consumed > 0
     assert not delayed(cluster)
+
+
+@with_slow_network
+async def test_pauses_do_not_use_up_the_timeout_of_a_transaction(cluster):
+    load = KafkaTransactions(cluster)
+    await load.open(timeout_ms=4_000)
+    topic = cluster.brokers()[0].router.catalog.topic_by_name(f"default/{TOPIC}")
+    cluster.nodes[load.leader_id].services._producing.node.pauses.begin(topic.number, 60_000)
+    await load.send()
+    assert delayed(cluster)
 
 
 @with_slow_network

@@ -204,7 +204,7 @@ class QueueLeader:
             return self.settlements.add(request, None)
         outcomes = self.settlements.add(request, consumer if renews_credit else None)
         is_caught_up = self.scheduler.is_caught_up
-        if self.flow.is_active or self.scheduler.supply.records:
+        if self.flow.is_active or self.scheduler.supply.records or consumer.selector:
             self.flow.acknowledged(consumer, request, outcomes)
         if is_caught_up and may_defer and self._can_spare_credit(consumer, renews_credit):
             self.defer(outcomes)
@@ -445,7 +445,7 @@ class QueueLeader:
         self.sessions.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
-        self.flow.stop()
+        self.flow.end()
         self.registered_pulls.end(partial(self.settlements.add, renews=None))
         self.supply.end(refusal)
         for consumer in self.consumers:
