@@ -10,7 +10,7 @@ import pytest
 from cluster.snapshot import CatchUpServer
 from node.cli.nodes import recovery
 from node.store.metadata.shared import apply
-from node.store.replica import differences
+from node.store.replica import differences, instance
 from node.store.replica.shared_entries import CHANGES
 from node.v1.shared_pb2 import InstanceChanges
 from quorumq.v1 import queues_pb2 as pb
@@ -137,6 +137,15 @@ async def test_only_the_difference_is_sent_and_written(cluster, *, streams):
     await check_follower(cluster, expected)
     await node.stop()
     assert await node.salvage() == []
+
+
+@with_api(host=NO_TAIL)
+async def test_a_difference_replaces_state_in_separate_pages(cluster, *, streams, monkeypatch):
+    monkeypatch.setattr(instance, "_INLINE_BYTES_MAX", 0)
+    expected = await miss_changes(cluster)
+    cluster.nodes[3].start()
+    await check_follower(cluster, expected)
+    assert (streams.data.count(b"<new>"), streams.data.count(b"<kept>")) == (12, 0)
 
 
 @pytest.mark.parametrize("cause", ["size", pytest.param("earlier release", marks=exhaustive)])

@@ -157,6 +157,20 @@ async def test_damage_is_repaired_from_another_replica(cluster, *, damaged):
 
 
 @longer
+@with_api(nodes=1, host=NO_TAIL)
+async def test_a_damaged_reference_keeps_its_body(cluster):
+    node = cluster.nodes[1]
+    damaged, other = (await filled(cluster)).queues
+    await until_stored(cluster, BODIES)
+    node.engine.flip_bit(pages_of_second_body(node)["reference"], -1)
+    await api_of(cluster).queues.delete_queue(DeleteQueueRequest(name=other.name), ANYONE)
+    await asyncio.sleep(10)
+    await until_stored(cluster, BODIES)
+    await salvage(cluster)
+    assert await damaged.values() == BODIES
+
+
+@longer
 @pytest.mark.parametrize("lost", ["head", "row", "reference", "retention", "entry"])
 @with_api(nodes=1, host=NO_TAIL)
 async def test_a_salvage_loses_a_body_only_with_its_entry(cluster, *, lost):

@@ -127,3 +127,13 @@ async def test_an_entry_with_a_wrong_checksum_counts_as_lost(replica):
     replica.engine.flip_bit(replica.stored(keys.ENTRY)[1], 400)
     assert salvage(replica).lost_offsets == [(2, 4)]
     assert list(await replica.bodies()) == [0, 4]
+
+
+async def test_a_transaction_stays_open_after_the_loss_of_the_log_metadata(replica):
+    replica.append(2)
+    replica.checkpoint()
+    transaction = append_in_transaction(replica)
+    metadata = replica.stored(keys.LOG_META) + replica.stored(keys.CHECKPOINT_META)
+    assert salvage(replica, replica.stored(keys.ENTRY)[0], *metadata).open_transactions == 1
+    replica.write(c.EndTransaction(replica.store.stamp(), transaction, commit=False))
+    assert list(await replica.bodies()) == [2]
