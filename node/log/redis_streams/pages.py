@@ -104,15 +104,13 @@ async def fill_at(page: EntryPage, store: PartitionStore, offsets: Sequence[int]
         index = offset - base_offset
         count = 1 if removed else _range_length(offsets, covered - 1, next_offset)
         if count > 1:  # Consecutive entries are copied as one slice.
-            adjacent, adjacent_bytes = _fitting(
-                batch_records[index : index + count], _PAGE_BYTES - size
-            )
-            adjacent_ids = ids_at(batch_ids, base_offset, range(offset, offset + len(adjacent)))
-            id_runs += pack_ranges(unpacked_ids) + pack_ranges(adjacent_ids)
+            part, part_bytes = _fitting(batch_records[index : index + count], _PAGE_BYTES - size)
+            part_ids = ids_at(batch_ids, base_offset, range(offset, offset + len(part)))
+            id_runs += pack_ranges(unpacked_ids) + pack_ranges(part_ids)
             unpacked_ids.clear()
-            records += adjacent
-            covered += len(adjacent) - 1
-            size += adjacent_bytes
+            records += part
+            covered += len(part) - 1
+            size += part_bytes
         elif not (removed and (removed >> index) & 1):
             unpacked_ids.append(batch_ids[index])
             records.append(record := batch_records[index])
