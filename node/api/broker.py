@@ -137,7 +137,9 @@ class BrokerApi:
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
             await self._admission.authorize(ticket, request, READ_TOPIC)
             await self._admission.bind_to_name(ticket, request.topic)
-            async with aclosing(self._read.read(request, context, evict=evict)) as responses:
+            on_sent = self._consume.reader_reports.new_meter().sent if request.follow else None
+            responses = self._read.read(request, context, evict=evict, on_sent=on_sent)
+            async with aclosing(responses):
                 read = partial(anext, responses, None)
                 with context.client.poll(context.qualify(request.topic)):
                     while (response := await ticket.guard(read)) is not None:

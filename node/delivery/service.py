@@ -39,6 +39,8 @@ from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.queue.settings_in_force import SettingsCache
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
+from node.delivery.stream.feed import StreamFeed
+from node.delivery.stream.flow_control import ReaderReports
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
 from node.log.events.service import EventLog
@@ -117,6 +119,7 @@ class ConsumeService:
         )
         IdleSubscriptions(router, access, self.dispatchers, events, tasks)
         self._reading = reading
+        self.reader_reports = ReaderReports(router, self.dispatchers.lagging, tasks)
         self.positions = PositionService(router=router, access=access)
         self.sources = ReplicatedSources(
             self._shared_session, settings_of, platform.clock.wall_ms, tasks, reading.ahead
@@ -148,7 +151,7 @@ class ConsumeService:
                     stream,
                     self._router,
                     self.owners,
-                    self._reading,
+                    StreamFeed(request, stream, self._reading, self.reader_reports),
                     self.positions,
                     self._heartbeats,
                 )

@@ -412,6 +412,7 @@ class Services:
             spill_files=spill_files,
             events=self._events,
             dead_letters=self._dead_letters,
+            pauses=self._publisher.pauses,
         )
         refused = RefusedCopies(cluster, counters)
         self._routing: RoutingCore = RoutingCore(
@@ -436,8 +437,7 @@ class Services:
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
-        readers = TopicReaders(self._reading, router.catalog, self._wall_ms, tasks)
-        streams = StreamViews(cluster, router, readers)
+        streams = self._new_stream_views()
         self._queues = NamedQueues(
             router.catalog, replicated, streams, transient, inspector, refused
         )
@@ -453,6 +453,12 @@ class Services:
             counters=counters,
             tasks=tasks,
         )
+
+    def _new_stream_views(self) -> StreamViews:
+        reports = self._consuming.reader_reports
+        catalog = self._router.catalog
+        readers = TopicReaders(self._reading, reports, catalog, self._wall_ms, self._tasks)
+        return StreamViews(self._cluster, self._router, readers)
 
     def _build_mqtt(self) -> None:
         """Every node runs these, even without an MQTT port, since it may lead their partitions."""
@@ -557,7 +563,7 @@ class Services:
         exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
-        lagging = self._consuming.dispatchers.lagging
+        reports = self._consuming.reader_reports
         groups, share_groups, group_configs = self._new_group_apis()
         queues = QueueApi(self._queues, admission, self._admin.ranking)
         renaming = StreamRenaming(router, access, self._random)
@@ -583,7 +589,7 @@ class Services:
             backup=BackupApi(exporter, importer, self._arrivals, admission),
             publisher=self._new_publish_api(),
             log_writing=self._new_log_writing_api(),
-            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission, lagging),
+            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission, reports),
             queues=queues,
             routing=routing,
             consuming=ConsumingApi(admission),
@@ -592,7 +598,7 @@ class Services:
             groups=groups,
             share_groups=share_groups,
             group_configs=group_configs,
-            stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
+            stream_entries=StreamEntriesApi(self._entries, router, admission, usage, reports),
             stream_renaming=StreamRenamingApi(renaming, admission, self._barrier),
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
             channels=self._new_channel_api(),

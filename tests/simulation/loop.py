@@ -105,6 +105,13 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._now
 
+    def spend(self, seconds: float) -> None:
+        """Lets time pass within a callback, as work on a processor would."""
+        self._now += seconds
+        self._hops_here = 0
+        self.call_at(self._now, int)  # The loop must jump no further.
+        self._jump()
+
     def call_soon(self, callback, *args, context=None):
         if self._closed:
             raise RuntimeError("Event loop is closed")

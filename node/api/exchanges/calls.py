@@ -127,7 +127,9 @@ class RoutingApi:
             failures = await publisher.store(messages)
             copies = self._core.copies
             if copies.pauses.slowed:
-                await copies.pauses.wait(copies.topics_of(messages), Deadline.of(context).at)
+                await copies.pauses.wait(
+                    copies.destinations_of(messages).values(), Deadline.of(context).at
+                )
             results = await self._core.work.run(report.results(messages, failures))
             return pb.PublishResponse(results=results)
 

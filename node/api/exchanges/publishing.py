@@ -338,8 +338,11 @@ class ExchangePublisher(OrderedPublisher):
             return False
         # The acknowledgements that would drain these queues arrive behind the caller's messages.
         consumed = set(self._context.client.acknowledged_queues.values())
-        topics = self._sequence.last_topics
-        return self._pauses.slows(topic for topic in topics if topic.topic_id not in consumed)
+        return self._pauses.slows(
+            paused
+            for storage_id, paused in self._destinations.items()
+            if storage_id not in consumed
+        )
 
     async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
         """Waits until messages that were routed earlier can be stored."""
@@ -355,7 +358,7 @@ class ExchangePublisher(OrderedPublisher):
         """Applies flow control to a transaction. The caller must first finish its settlements, or
         its consumers would count as waiting for the broker, and prolong the pause."""
         if self._pauses.slowed:
-            await self._pauses.wait(self._core.copies.topics_of(messages))
+            await self._pauses.wait(self._core.copies.destinations_of(messages).values())
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""

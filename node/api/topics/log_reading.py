@@ -14,8 +14,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.delivery.stream.flow_control import ReaderFlowControl, Readers
-from node.log.produce.pauses import LaggingQueues
+from node.delivery.stream.flow_control import ReaderReports
 from node.log.read.fetch import ASK_S, FetchService
 from node.log.read.fetch import FetchedPartition as FetchedPartition
 from node.log.read.newest import NewestRecords
@@ -27,6 +26,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 _PARTITIONS_PER_TURN = 500
+_FETCHING_WEIGHT = 0.6  # A client works on one response while it fetches the next.
 
 
 @dataclass(eq=False, repr=False)
@@ -37,10 +37,9 @@ class LogReadingApi:
     _newest: NewestRecords
     _router: PartitionRouter
     _admission: Admission
-    _lagging: LaggingQueues
+    _reports: ReaderReports
 
     def __post_init__(self) -> None:
-        self._readers: Readers = {}
         self.replicas = self._service.replicas
         self.newest_created = self._admission.query(
             "ListOffsets", self._newest.newest_created, DESCRIBE_OFFSETS
@@ -98,14 +97,9 @@ class LogReadingApi:
     ) -> None:
         """Reports that a response has records from `first` on, and took `waited_s` to fill."""
         is_behind = fetched.offset < fetched.readable_end
-        if fetched.local is None or not (is_behind or self._readers):
-            return
-        connection_id = context.origin().connection_id
-        flow = self._readers.get((fetched.group_id, connection_id))
-        if flow is None and is_behind:
-            flow = ReaderFlowControl(fetched.local, connection_id, self._lagging, self._readers)
-        if flow is not None:
-            flow.fetched(first, waited_s)
+        weight = _FETCHING_WEIGHT if is_behind else 0
+        reader = context.origin().connection_id
+        self._reports.add(fetched.group_id, reader, first, weight * waited_s)
 
     async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
         """Sets the topic and the Raft group of each partition, or its refusal."""

@@ -21,6 +21,9 @@ T = TypeVar("T")
 # By group id, and queue, selector or reader: takes the number of appended records, returns a pause.
 LaggingQueues = dict[int, dict[Hashable, Callable[[int], float]]]
 
+# Messages that stay in memory have no topic. Their pauses have any other key, such as a token.
+Paused = Topic | Hashable
+
 _SLOWED_S = 1.0  # A topic counts as slowed for this long after a pause, since more will follow.
 
 
@@ -29,7 +32,8 @@ class PublisherPauses:
 
     def __init__(self, lagging: LaggingQueues, counters: NodeCounters) -> None:
         self.lagging = lagging  # the queues that this node leads
-        self.slowed: dict[int, float] = {}  # by topic number: the loop time at which its pause ends
+        # By topic number or other key: the loop time at which its pause ends.
+        self.slowed: dict[Hashable, float] = {}
         self._counters = counters
         self._loop = asyncio.get_running_loop()
         self._delayed: dict[Callable[[], None], asyncio.Handle] = {}
@@ -39,27 +43,27 @@ class PublisherPauses:
         """Counts an append to a partition in `lagging`, and returns the pause in milliseconds."""
         return ceil(1000 * max(charge(records) for charge in self.lagging[group_id].values()))
 
-    def begin(self, topic_number: int, pause_ms: int) -> None:
-        if topic_number not in self.slowed:
-            self._loop.call_later(_SLOWED_S, self._forget, topic_number)
+    def begin(self, key: Hashable, pause_ms: int) -> None:
+        if key not in self.slowed:
+            self._loop.call_later(_SLOWED_S, self._forget, key)
         ends_at = self._loop.time() + pause_ms / 1000
-        self.slowed[topic_number] = max(ends_at, self.slowed.get(topic_number, 0.0))
+        self.slowed[key] = max(ends_at, self.slowed.get(key, 0.0))
 
-    def _forget(self, topic_number: int) -> None:
-        if self.slowed[topic_number] + _SLOWED_S > self._loop.time():
-            self._loop.call_later(_SLOWED_S, self._forget, topic_number)
+    def _forget(self, key: Hashable) -> None:
+        if self.slowed[key] + _SLOWED_S > self._loop.time():
+            self._loop.call_later(_SLOWED_S, self._forget, key)
         else:
-            del self.slowed[topic_number]
+            del self.slowed[key]
 
-    def slows(self, topics: Iterable[Topic]) -> bool:
-        return any(topic.number in self.slowed for topic in topics)
+    def slows(self, topics: Iterable[Paused]) -> bool:
+        return any(_key_of(topic) in self.slowed for topic in topics)
 
     def delay(
-        self, topics: Iterable[Topic], answer_by: float, answer: Callable[[T], None], result: T
+        self, topics: Iterable[Paused], answer_by: float, answer: Callable[[T], None], result: T
     ) -> None:
         """Answers when the topics' pauses have ended, or halfway to the caller's deadline."""
         now = self._loop.time()
-        ends_at = max((self.slowed.get(topic.number, now) for topic in topics), default=now)
+        ends_at = max((self.slowed.get(_key_of(topic), now) for topic in topics), default=now)
         delay_s = min(ends_at - now, (answer_by - now) / 2)
         if delay_s <= 0 or self._is_stopped:
             answer(result)
@@ -68,7 +72,7 @@ class PublisherPauses:
         confirm = partial(answer, result)
         self._delayed[confirm] = self._loop.call_later(delay_s, self._confirm, confirm)
 
-    async def wait(self, topics: Iterable[Topic], answer_by: float = inf) -> None:
+    async def wait(self, topics: Iterable[Paused], answer_by: float = inf) -> None:
         """Returns when `delay` would answer."""
         ended = asyncio.Event()
         self.delay(topics, answer_by, asyncio.Event.set, ended)
@@ -83,3 +87,7 @@ class PublisherPauses:
         self._is_stopped = True
         for confirm in list(self._delayed):
             self._confirm(confirm)
+
+
+def _key_of(paused: Paused) -> Hashable:
+    return paused.number if isinstance(paused, Topic) else paused

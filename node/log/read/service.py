@@ -16,6 +16,7 @@ from node.base.shares import Slots
 from node.log.read.budget import ReadBudget
 from node.log.read.request import check_limits, check_partitions
 from node.log.read.session import HEARTBEAT_S, ReadContext, ReadSession
+from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
@@ -65,14 +66,15 @@ class ReadService:
         evict: Evict = asyncio.Task.cancel,
         is_forwarded: bool = False,
         heartbeat_s: float = HEARTBEAT_S,
+        on_sent: Callable[[int, int, int], None] | None = None,
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         """Raises RequestRefused before anything is sent. Later errors end only their partition.
 
         A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which
         receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
+        Otherwise, `on_sent` gets the group id, next offset and record count of each delivery.
         """
         self._refuse_if_full()
-        router = self._node.router
         task = asyncio.current_task()
         assert task is not None, "a generator runs in the task that iterates it"
         user = "" if is_forwarded else call.restricted_user
@@ -81,10 +83,7 @@ class ReadService:
         self._counters.read_streams_now += 1
         try:
             limits = check_limits(request)
-            topic_id = request.topic_id if request.HasField("topic_id") else None
-            topic = await router.topic(request.topic, topic_id, Deadline.of(call))
-            highest = max((one.partition for one in request.partitions), default=0)
-            topic = await router.with_partition(topic, highest, Deadline.of(call))
+            topic = await self._topic_of(request, call)
             wanted = check_partitions(request, topic)
             session = ReadSession(
                 self._node,
@@ -106,12 +105,22 @@ class ReadService:
                     elif event == "delivery" and not (is_forwarded or drop):
                         offsets, size = offsets_and_size(response.delivery)
                         self.count_sent(len(offsets), size)
+                        if on_sent is not None:
+                            group_id = session.group_id(response.delivery.partition)
+                            on_sent(group_id, response.delivery.next_offset, len(offsets))
                     yield response
                     del response  # An idle stream would otherwise keep it in memory.
         finally:
             self._counters.read_streams_now -= 1
             if user:
                 self.streams.give(user)
+
+    async def _topic_of(self, request: pb.ReadRequest, call: Call) -> Topic:
+        router = self._node.router
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await router.topic(request.topic, topic_id, Deadline.of(call))
+        highest = max((one.partition for one in request.partitions), default=0)
+        return await router.with_partition(topic, highest, Deadline.of(call))
 
     def _refuse_if_full(self) -> None:
         if self._node.draining.is_set():

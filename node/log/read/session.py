@@ -186,6 +186,9 @@ class ReadSession:
         self._fetches = _RemoteFetches()
         self._tasks = TaskGroup("read", on_failure=self._failed)
 
+    def group_id(self, partition: int) -> int:
+        return self._cursors.all[partition].group_id
+
     async def responses(
         self, wanted: Sequence[pb.ReadPartition], heartbeat_s: float
     ) -> AsyncGenerator[wire.ReadResponse, None]:

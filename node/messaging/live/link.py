@@ -23,6 +23,10 @@ from node.base.background.timing import RETRY_S
 
 LINK_BYTES_MAX = 32 << 20
 
+# A receiver that needs longer than this says so with this code, or it would be taken for silent.
+WORKING_S = 0.5
+WORKING = "WORKING"
+
 _BATCH_BYTES = 512 << 10
 _ATTEMPT_TIMEOUT_S = 1.0
 _SENDERS_MAX = 1_000
@@ -128,6 +132,7 @@ class OrderedLink(ABC, Generic[P, Q, R]):
     async def _send(self, batch: list[P], waiting: deque[P]) -> None:
         self._sequence += 1
         request = self._request(batch, self._token, self._sequence)
+        patient_until = self._now() + self._hold_s  # One costly batch must not stop all senders.
         while True:
             # The timeout grows with the wait so far, so that a slow node gets the time it needs.
             timeout_s = max(
@@ -138,6 +143,9 @@ class OrderedLink(ABC, Generic[P, Q, R]):
                     self._node_id, self._method, request, timeout_s=timeout_s
                 )
             except PeerError as error:
+                if error.code == WORKING and self._now() < patient_until:
+                    self._end_attempt(is_answered=True)
+                    continue
                 self._end_attempt(is_answered=False)
                 self._give_up_some(batch, waiting, error)
                 if all(parcel.is_ended for parcel in batch):

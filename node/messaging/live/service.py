@@ -30,7 +30,7 @@ from node.messaging.live.forwarding import (
     SILENCE_S_MAX,
     LiveLink,
 )
-from node.messaging.live.link import LINK_BYTES_MAX, LatestAnswers
+from node.messaging.live.link import LINK_BYTES_MAX, WORKING, WORKING_S, LatestAnswers
 from node.messaging.live.model import Counted, LiveMessage, LiveSubscription, Space, SpaceKind
 from node.messaging.live.subscribers import SpaceSubscribers, size_of
 from node.v1 import live_pb2 as pb
@@ -39,6 +39,7 @@ _ANNOUNCE = peer_method("live.announce", pb.LiveAnnouncement, Empty)
 
 # How long a sender may skip a space that was reported as empty. The margin allows for clock drift.
 _REPORTED_S = QUIET_S + 0.1
+_BEHIND_BYTES = 128 << 10
 _ROOM_POLL_S = 0.005
 _is_congested = attrgetter("is_congested")
 
@@ -203,6 +204,14 @@ class LiveFanOut:
             return False
         return not (self._is_joining or any(map(_is_congested, self._links.values())))
 
+    def is_behind(self, space: Space) -> bool:
+        """Returns whether so much waits that even publishers who need no count should await it."""
+        subscribers = self._spaces.get(space)
+        waiting_bytes = 0 if subscribers is None else subscribers.waiting_bytes
+        for link in self._links.values():
+            waiting_bytes += link.used_bytes
+        return waiting_bytes >= _BEHIND_BYTES
+
     async def room(self, space: Space) -> None:
         await poll_until(partial(self.has_room, space), _ROOM_POLL_S)
 
@@ -218,8 +227,11 @@ class LiveFanOut:
         if (answer := self._answers.repeated(request.sender_token, request.sequence)) is None:
             answer = self._accept(request)
             self._answers.remember(request.sender_token, request.sequence, answer)
-        # A repeat of the request shares this future, so a cancelled call must not cancel it.
-        return answer.result() if answer.done() else await asyncio.shield(answer)
+        if not answer.done():
+            await asyncio.wait([answer], timeout=WORKING_S)
+        if not answer.done():
+            raise PeerError(WORKING, "the messages are still being delivered")
+        return answer.result()
 
     def _accept(self, request: pb.LiveForwardRequest) -> asyncio.Future[pb.LiveForwardResponse]:
         """Delivers forwarded messages, which come in sections of one space. The answer has the
@@ -233,7 +245,8 @@ class LiveFanOut:
                 answer.response.in_empty_space.append(position)
                 self._reported_until[request.node_id] = self._now() + _REPORTED_S
             for topic, data in zip(section.topics, section.data, strict=True):
-                self.deliver(LiveMessage(space, topic, data), partial(answer.count, position))
+                message = LiveMessage(space, topic, data, on_pause=partial(answer.pause, position))
+                self.deliver(message, partial(answer.count, position))
                 position += 1
         return answer.future
 
@@ -263,6 +276,9 @@ class _Answer:
         self.future: asyncio.Future[pb.LiveForwardResponse]
         self.future = asyncio.get_running_loop().create_future()
         self._missing = messages
+
+    def pause(self, position: int, pause_ms: int) -> None:
+        self.response.pauses_ms[position] = max(pause_ms, self.response.pauses_ms[position])
 
     def count(self, position: int, count: int) -> None:
         if count:

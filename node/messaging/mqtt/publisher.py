@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -123,6 +124,7 @@ class MqttPublisher(OrderedPublisher):
         is_costly = message.user_properties or len(message.payload) > _CHEAP_BYTES_MAX
         data = record_of(message).SerializeToString() if is_costly else b""
         live = LiveMessage(self._spaces[message.qos > 0], message.topic, data, message)
+        live.on_pause = self._pause
         self._storing.append((stored, live, result))
         if self._wide:
             self._send_ahead()
@@ -387,7 +389,7 @@ class MqttPublisher(OrderedPublisher):
             sent: asyncio.Future[int] = self._loop.create_future()
             self._ahead.append(sent)
             live.data = live.data or record_of(live.derived).SerializeToString()
-            self._router.live.publish(live, partial(_finish, sent))
+            self._router.live.publish(live, partial(self._confirm, sent))
 
     def _fan_out(self, _stored: object = None) -> None:
         """Sends the messages whose copies are stored, up to the first one that still waits."""
@@ -421,13 +423,23 @@ class MqttPublisher(OrderedPublisher):
             live.data = live.data or record_of(live.derived).SerializeToString()
             if not copies:
                 live.on_unmatched = self._core.copies.unroutable.in_mqtt
-            if is_above_qos_0:
-                fan_out.publish(live, partial(_finish, result))
+            if is_above_qos_0 or fan_out.is_behind(live.space):
+                fan_out.publish(live, partial(self._confirm, result))
             else:
                 fan_out.publish(live)
-                _finish(result, 0)
+                self._confirm(result, 0)
         if self._wide:
             self._send_ahead()
+
+    def _pause(self, pause_ms: int) -> None:
+        self._pauses.begin(self, pause_ms)
+
+    def _confirm(self, result: asyncio.Future[int], deliveries: int) -> None:
+        """Completes a message after the pause that connected clients have asked for, if any."""
+        if self in self._pauses.slowed:
+            self._pauses.delay([self], inf, partial(_finish, result), deliveries)
+        elif not result.done():
+            result.set_result(deliveries)
 
     def _retry_fan_out(self) -> None:
         self._awaits_live_room = False

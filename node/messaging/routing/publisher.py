@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Any
 
 from cluster.loop_pass import Stage, running_pass
 from node.base.progress import Progress
+from node.log.produce.pauses import Paused
 from node.messaging.routing.copies import (
     COPY_BYTES,
     CopySequence,
@@ -24,7 +25,6 @@ from node.messaging.routing.copies import (
     RoutedMessage,
 )
 from node.messaging.routing.service import RoutingCore
-from node.store.metadata.topics.model import Topic
 
 # How long a sender without a deadline waits for a leader. An election must not fail a message.
 PATIENCE_S = 60.0
@@ -72,6 +72,7 @@ class OrderedPublisher(ABC):
         )
         self._held_bytes = 0
         self._pauses = core.copies.pauses
+        self._destinations: dict[str, Paused] = {}  # of the latest batch during any pause
         self._unanswered_bytes = 0  # of all submitted batches
         self._released = asyncio.Event()
 
@@ -93,10 +94,10 @@ class OrderedPublisher(ABC):
             size = self._batch_bytes + COPY_BYTES * len(messages)
             self._unanswered_bytes += size
             done = partial(self._answer, self._batch_number, self._tags, size)
-            if self._pauses.slowed and self._unanswered_bytes - size < HELD_BYTES_MAX:
-                done = partial(
-                    self._answer_after_pause, self._core.copies.topics_of(messages), done
-                )
+            if self._pauses.slowed:
+                self._destinations = self._core.copies.destinations_of(messages)
+                if self._unanswered_bytes - size < HELD_BYTES_MAX:
+                    done = partial(self._answer_after_pause, self._destinations.values(), done)
             self.batch = []
             self._tags = []
             self._batch_bytes = 0
@@ -126,7 +127,7 @@ class OrderedPublisher(ABC):
         await copies.room(self._sequence.last_topics)
 
     def _answer_after_pause(
-        self, topics: list[Topic], done: Callable[[Failures], None], failures: Failures
+        self, topics: Iterable[Paused], done: Callable[[Failures], None], failures: Failures
     ) -> None:
         if any(failures):
             done(failures)  # The sender may have to stop before it stores later messages.

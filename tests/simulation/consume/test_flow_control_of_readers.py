@@ -11,7 +11,9 @@ from tests.simulation.consume.test_flow_control import delayed, running
 from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
+from tests.simulation.kafka.shares import ACCEPT, GROUP, ShareMember, batches_of
 from tests.simulation.kafka.transactions import SimulatedProducer, succeed
+from tests.simulation.message_cost.clients import Native
 from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.mqtt.harness import NEVER_EXPIRES
 from tests.simulation.network import NetworkFaults
@@ -24,7 +26,10 @@ class Cluster(RedisCluster):
 
 
 with_slow_network = simulated(
-    kind=Cluster, faults=NetworkFaults.fixed_delay(50), checkpoint_entries_max=10_000
+    kind=Cluster,
+    has_zones=True,
+    faults=NetworkFaults.fixed_delay(50),
+    checkpoint_entries_max=10_000,
 )
 
 
@@ -75,6 +80,22 @@ class RedisMulti(Redis):
         return len(added)
 
 
+class Xread(Redis):
+    async def send(self):
+        return await super().send(80)
+
+    async def consume(self):
+        call = self.cluster.connect(2).call
+        last_id = 0
+        while True:
+            ((_, entries),) = await call(
+                "XREAD", "COUNT", 20, "BLOCK", 0, "STREAMS", "jobs", last_id
+            )
+            last_id, _ = entries[-1]
+            self.consumed += len(entries)
+            await asyncio.sleep(self.job_s)
+
+
 class SqsBatches(Load):
     async def open(self):
         self.client = Sqs(self.cluster)
@@ -119,17 +140,17 @@ class Mqtt(Load):
 class Kafka(Load):
     async def open(self):
         await self.cluster.create_topic(f"default/{TOPIC}", partitions=1)
-        self.leader_id, _, _ = await placed(self.cluster)
+        self.leader_id, self.followers, _ = await placed(self.cluster)
         self.client = KafkaCluster.connect(self.cluster, self.leader_id)
 
     async def send(self):
         await produce(self.client, batch_of(*[b"x"] * 10))
         return 10
 
-    async def consume(self):
-        client = KafkaCluster.connect(self.cluster, self.leader_id)
+    async def consume(self, node_id=0, **fields):
+        client = KafkaCluster.connect(self.cluster, node_id or self.leader_id)
         while True:
-            (partition,) = await fetch(client, self.consumed, partition_bytes=1)
+            (partition,) = await fetch(client, self.consumed, partition_bytes=1, **fields)
             self.consumed += len(values_in(partition))
             await asyncio.sleep(self.job_s)
 
@@ -146,9 +167,36 @@ class KafkaTransactions(Kafka):
         return 80
 
 
+class KafkaFollower(Kafka):
+    async def consume(self):
+        await super().consume(self.followers[0], rack_id=f"zone-{self.followers[0]}")
+
+
+class ShareGroup(Kafka):
+    async def open(self):
+        await super().open()
+        async with await Native(self.cluster, TOPIC).connect(1) as client:
+            await client.admin.create_subscription(TOPIC, GROUP, kind="queue")
+
+    async def publish(self):
+        await asyncio.gather(*(Kafka.publish(self) for _ in range(4)))
+
+    async def consume(self):
+        member = ShareMember(self.cluster, KafkaCluster.connect(self.cluster, self.leader_id))
+        acks = {}
+        while True:
+            records = await member.fetch(acks_by_partition=acks, max_records=20)
+            acks = batches_of(dict.fromkeys(records, ACCEPT))
+            self.consumed += len(records)
+            await asyncio.sleep(self.job_s)
+
+
 class PipelinedKafka(Kafka):
     async def publish(self):
         await asyncio.gather(*(Kafka.publish(self) for _ in range(16)))
+
+
+PROTOCOLS = [Redis, Xread, SqsBatches, Mqtt, Kafka, KafkaFollower, ShareGroup]
 
 
 @pytest.fixture(autouse=True)
@@ -165,9 +213,7 @@ def slow_reading(monkeypatch):
     monkeypatch.setattr(EncodedBatches, "of", slowly)
 
 
-@pytest.mark.parametrize(
-    "protocol", [Redis, SqsBatches, Mqtt, Kafka, PipelinedKafka, RedisMulti, KafkaTransactions]
-)
+@pytest.mark.parametrize("protocol", [*PROTOCOLS, PipelinedKafka, RedisMulti, KafkaTransactions])
 @with_slow_network
 async def test_ready_consumers_get_what_is_published(cluster, *, protocol):
     load = protocol(cluster)
@@ -181,7 +227,7 @@ async def test_ready_consumers_get_what_is_published(cluster, *, protocol):
     assert delayed(cluster)
 
 
-@pytest.mark.parametrize("protocol", [Redis, SqsBatches, Mqtt, Kafka])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 @with_slow_network
 async def test_a_slow_consumer_delays_no_publisher(cluster, *, protocol):
     load = protocol(cluster, job_s=1)

@@ -49,7 +49,9 @@ def test_a_repeated_or_overtaken_request_enqueues_nothing():
     async def main(_random):
         enqueued = []
         receiver = ForwardingReceiver(
-            lambda _token, data, _transaction: enqueued.append(data), RecordingHost().spill
+            lambda _token, data, _transaction: enqueued.append(data),
+            lambda _token: 0,
+            RecordingHost().spill,
         )
         for sender, sequence in ((b"a", 1), (b"a", 1), (b"a", 3), (b"b", 1), (b"a", 2)):
             message = {"record": b"%s%d" % (sender, sequence), "tokens": [b"queue"]}

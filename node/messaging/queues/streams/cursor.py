@@ -69,9 +69,9 @@ class StreamCursor(TopicCursor):
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
 
-    def work(self) -> int:
+    def work(self, since: float) -> int:
         self._has_worked.set()
-        return super().work()
+        return super().work(since)
 
     @property
     def _next_offset(self) -> int:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
+from node.delivery.push.flow_control import MemoryFlowControl
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import (
     NO_OPTIONS,
@@ -54,6 +55,7 @@ class MemoryDispatcher:
         self.consumers = ReceiverRotation(is_single_active=settings.config.single_active_consumer)
         # Once this is set, it serves all consumers, and `consumers` only lists them.
         self.targeted: TargetedConsumers | None = None
+        self.flow: MemoryFlowControl | None = None  # once a consumer has had a backlog
         self._settings = settings
         self._host = host
         self._storage = storage
@@ -134,6 +136,9 @@ class MemoryDispatcher:
                     return
                 self.ready.pop()
                 receiver.deliver(self.lease(head, data, is_auto_ack=receiver.is_auto_ack))
+                if self.ready:
+                    self.flow = self.flow or MemoryFlowControl(self.ready)
+                    self.flow.delivered(self._ledger.unsettled)
                 continue
             if head.expires_at <= now:
                 reason = pb.DEATH_REASON_EXPIRED
