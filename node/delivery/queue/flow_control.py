@@ -32,6 +32,11 @@ _TOLERATED_S = 0.2  # It must exceed that share for a while, so that one slow fl
 # A smaller window limits its consumer even on an idle broker, so its waiting counts for less.
 _WINDOW_RECORDS_MIN = 16
 BATCH_RECORDS_MIN = 10  # The same holds for a smaller pull, whose waiting does not count at all.
+# Workers that take one record at a time wait a Raft round after each job, even on an idle broker.
+# That counts for less, unless their jobs have recently taken almost no time.
+_WORKER_WEIGHT = 0.4
+_PROMPT_JOB_S = 0.04  # It includes the time in a busy node's sockets.
+_PROMPT_FOR_S = 10.0
 _CALLERS_MAX = 256
 _BACKLOG_S = 0.05  # A backlog that is delivered in this time causes no pause.
 _PUBLISHED_SHARE = 0.75  # of the delivery rate, while the backlog is larger
@@ -51,13 +56,32 @@ class WaitMeter:
         self._now = asyncio.get_running_loop().time
         self._observed_at = 0.0
         self._weight = 0.0
+        self._held = 0
+        self._jobs = 0
+        self._jobs_s = 0.0
+        self._prompt_until = 0.0
 
-    def observe(self, room: int, held: int, room_max: int) -> None:
+    def observe(self, room: int, held: int, room_max: int, consumers: int = 1) -> None:
         """Takes the present state. The node counts at most `room_max` for one consumer."""
         now = self._now()
         self.total_us += int(1e6 * self._weight * (now - self._observed_at))
-        self._observed_at = now
         self._weight = waiting_weight(room, held, room_max)
+        if 1 < room + held <= consumers and room_max > 1:
+            self._time_jobs(now, held, consumers)
+            if now > self._prompt_until:
+                self._weight *= _WORKER_WEIGHT
+        self._observed_at = now
+        self._held = held
+
+    def _time_jobs(self, now: float, held: int, consumers: int) -> None:
+        """Notes whether the consumers have held their latest records only briefly, on average."""
+        self._jobs_s += self._held * (now - self._observed_at)
+        self._jobs += max(0, self._held - held)
+        if self._jobs >= 2 * consumers:
+            if self._jobs_s < self._jobs * _PROMPT_JOB_S:
+                self._prompt_until = now + _PROMPT_FOR_S
+            self._jobs = 0
+            self._jobs_s = 0.0
 
     def total_until_now_us(self) -> int:
         return self.total_us + int(1e6 * self._weight * (self._now() - self._observed_at))

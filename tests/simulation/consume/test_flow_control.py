@@ -254,6 +254,25 @@ async def test_a_slow_consumer_delays_no_publisher(cluster, *, protocol, window,
     await load.receiving.close()
 
 
+@pytest.mark.parametrize(("job_s", "is_slowed"), [(0, True), (0.4, False)])
+@with_slow_disks
+async def test_only_prompt_workers_with_a_window_of_one_count(cluster, *, job_s, is_slowed):
+    load = await Load.open(cluster, window=1)
+
+    async def work():
+        channel = await load.receiving.consumer.client.channel()
+        await channel.call(m.BasicQos(prefetch_count=1))
+        await channel.consume("jobs")
+        while True:
+            (message,) = await channel.take()
+            await asyncio.sleep(job_s)
+            channel.ack(message.method.delivery_tag)
+
+    async with running(load.publish(), *(work() for _ in range(WINDOW))):
+        await asyncio.sleep(4)
+    assert bool(delayed(cluster)) == is_slowed
+
+
 @with_slow_disks
 async def test_publishers_continue_while_an_old_backlog_drains(cluster):
     load = await Load.open(cluster)
