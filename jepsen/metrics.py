@@ -34,6 +34,13 @@ async def http_get(
     return int(head.split(" ", 2)[1]) if head.startswith("HTTP/") else 0, body
 
 
+async def gauge(endpoint: str, name: str, access: ClientAccess) -> float | None:
+    """Returns a metric without labels, or None if the node does not report it."""
+    _, text = await http_get(endpoint, "/metrics", access)
+    found = re.search(rf"^{name} (\S+)$", text, re.MULTILINE)
+    return float(found[1]) if found else None
+
+
 async def leaderships(endpoint: str, access: ClientAccess) -> dict[str, tuple[int, bool]]:
     """By `controller` and `TOPIC/PARTITION`: the node's term, and whether it leads. Empty when it
     does not answer."""

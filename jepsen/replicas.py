@@ -14,6 +14,8 @@ _ASK_AGAIN_S = 0.5
 async def wait_whole(cluster: TestedCluster) -> None:
     """Until every partition has as many replicas as its topic wants, and none lacks a record.
     Raises NodeFailed when that takes too long."""
+    # Leaders still report a node as in sync just after it was killed.
+    await cluster.wait_ready(cluster.nodes)
     lacking = ["nobody was asked"]
     try:
         async with asyncio.timeout(WHOLE_TIMEOUT_S):

@@ -5,15 +5,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from jepsen.nemeses.nemesis import Nemesis
+from jepsen.nemeses.nemesis import NODES, Nemesis
 
+JUMP = "jump"  # of most clocks by the same amount, at least until a node reports it
 _RIGHT = "+0 x1.0"
 _JUMP_S_MAX = 3_600
+_COMMON_JUMP_S_MIN = 600
 
 
 class NemesisClock(Nemesis):
     """libfaketime reads a file by which the clock of a node is changed while it runs."""
 
+    targets = (*NODES, JUMP)
     lasts_s = (2.0, 10.0)
     _victims: tuple[int, ...] = ()
 
@@ -26,10 +29,18 @@ class NemesisClock(Nemesis):
             node.environment |= faked_clock(self._file(node_id))
 
     async def inject(self) -> object:
-        self._victims = tuple(await self.draw_nodes())
-        clocks = {node_id: self._draw_clock() for node_id in self._victims}
+        target = self.draw_target()
+        if target == JUMP:
+            jump = self._draw_jump(self.random.uniform(_COMMON_JUMP_S_MIN, _JUMP_S_MAX))
+            clocks = dict.fromkeys(await self.draw_nodes("majority"), jump)
+        else:
+            clocks = {node_id: self._draw_clock() for node_id in await self.draw_nodes(target)}
+        self._victims = tuple(clocks)
         for node_id, clock in clocks.items():
             set_clock(self._file(node_id), clock)
+        if target == JUMP:
+            reaction = await self.reaction(self._victims, "quorumq_clock_jump_seconds")
+            return {"clocks": clocks, **reaction}
         return clocks
 
     async def heal(self) -> None:
@@ -39,9 +50,12 @@ class NemesisClock(Nemesis):
     def _draw_clock(self) -> str:
         """An offset in seconds, or a speed."""
         if self.random.random() < 0.5:
-            offset_s = self.random.choice((-1, 1)) * _JUMP_S_MAX ** self.random.random()
-            return f"{offset_s:+.3f} x1.0"
+            return self._draw_jump(_JUMP_S_MAX ** self.random.random())
         return f"+0 x{self.random.choice((0.5, 0.9, 1.1, 2.0))}"
+
+    def _draw_jump(self, seconds: float) -> str:
+        """Forward or back."""
+        return f"{self.random.choice((-1, 1)) * seconds:+.3f} x1.0"
 
     def _file(self, node_id: int) -> Path:
         return self.cluster.nodes[node_id].log_path.with_suffix(".clock")

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import cycle
 from random import Random
 from typing import ClassVar
 
-from jepsen.cluster import TestedCluster
+from jepsen.cluster import TestedCluster, TestedNode
+from jepsen.metrics import gauge
 
 NODES = ("one", "minority", "majority", "leaders", "all")
 DURING_PAUSES = "during-pauses"
+_REACTION_S = 20.0
+_LOOK_S = 0.2
 _ELECTION_S = 6.0  # a node starts in it, and becomes part of a majority if it may
 
 
@@ -75,13 +79,32 @@ class Nemesis(ABC):
             leaders = await self._leaders()
             return sorted(leaders[: self.random.randint(1, max(1, len(leaders)))]) or nodes[:1]
         fewer = (len(nodes) - 1) // 2
+        most = len(nodes) // 2 + 1
         count = {
             "one": 1,
             "minority": self.random.randint(1, max(1, fewer)),
-            "majority": self.random.randint(fewer + 1, max(fewer + 1, len(nodes) - 1)),
+            "majority": self.random.randint(most, max(most, len(nodes) - 1)),
             "all": len(nodes),
         }[target]
         return sorted(nodes[:count])
+
+    async def reaction(
+        self,
+        node_ids: Sequence[int],
+        metric: str,
+        has_reacted: Callable[[TestedNode], bool] = lambda _: False,
+    ) -> dict[str, object]:
+        """Waits until the metric is not 0 on one of the nodes, or it has reacted otherwise.
+        Returns that node for the history, or an error, with which the fault has not fired."""
+        nodes = [self.cluster.nodes[node_id] for node_id in node_ids]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REACTION_S):
+                for node in cycle(nodes):
+                    value = await gauge(node.metrics_endpoint, metric, self.cluster.access)
+                    if value or has_reacted(node):
+                        return {"first": node.node_id}
+                    await asyncio.sleep(_LOOK_S)
+        return {"error": f"no node reacted in {_REACTION_S:g} s"}
 
     async def harm_during_pauses(
         self, harm: Callable[[int], Awaitable[object]]
