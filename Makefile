@@ -150,7 +150,7 @@ test-compatibility: setup ## Test data and programs of earlier releases (needs t
 	$(PYTEST_REAL_NODES) tests/compatibility
 
 # Hosts are network namespaces: Linux and root. jepsen/README.md says more.
-jepsen: setup ## Inject faults into a five-node cluster (needs root)
+jepsen: setup ## Inject faults into real clusters (needs root, Java and Maven)
 	$(PY) -m jepsen suite $(if $(EXHAUSTIVE),full,ci)
 
 # A fault run does this itself if necessary.

@@ -22,7 +22,7 @@ WRITES = (
     "transact",
     "redis-add",
     "reuse-add",
-    "stomp-send",
+    "inbox-send",
     "mqtt-publish",
 )
 LAST_LOOK = ("drain", "bank-close", "read-replica")
@@ -215,7 +215,7 @@ class RunFigures:
             elif f == "settle":
                 part.ends["settled"] += len(event["value"])
             elif f in ("sqs-delete", "amqp-ack", "mqtt-deliver") or (
-                f == "stomp-ack" and event["value"]["ending"] != "abort"
+                f == "inbox-ack" and event["value"]["ending"] != "abort"
             ):
                 part.ends["settled"] += len(event["value"]["values"])
             elif f == "redis-ack":

@@ -135,14 +135,14 @@ means that the node blamed the client.
     reuse-read    {} → {values, is_complete: whether no confirmed one may be missing}
     reuse-expire  {}: with its `ok` the topic is no longer listed
 
-**stomp**: each connection is a process. An inbox is a queue or a durable subscription. `sends` are
-[[inbox, value], …], and `ending` is "commit", "abort", or null outside a transaction. An `ok` means
-that the receipt has arrived.
+**stomp**, **openwire**, **amqp10**: each connection is a process. An inbox is a queue or a durable
+subscription. `sends` are [[inbox, value], …], and `ending` is "commit", "abort", or null outside a
+transaction. An `ok` means that the node has confirmed the operation, unless `has_receipt` is false.
 
-    stomp-send      {sends, ending}
-    stomp-subscribe {inbox}
-    stomp-deliver   {inbox} → the same and {messages: [[value, redelivered], …]}
-    stomp-ack       {inbox, values, sends, ending}
+    inbox-send      {sends, ending}
+    inbox-subscribe {inbox}
+    inbox-deliver   {inbox} → the same and {messages: [[value, redelivered], …]}
+    inbox-ack       {inbox, values, sends, ending, has_receipt}
     drain           null → []: with its `ok` no inbox delivers any more
 
 **mqtt**: each connection, batch and delivery is a process. An inbox is a persistent session or a

@@ -66,14 +66,14 @@ def _fill(environment: Path) -> None:
             shutil.copytree(known.parent, environment, symlinks=True, ignore=skipped)
             break
     else:
-        _run(sys.executable, "-m", "venv", "--without-pip", environment)
+        run_tool(sys.executable, "-m", "venv", "--without-pip", environment)
         (environment / "versions.txt").write_text(versions)
         options = ["--constraint", str(environment / "versions.txt")]
     with tempfile.TemporaryDirectory() as wheels:
-        _run("make", "--silent", "-C", REPOSITORY, "wheels", f"WHEELS={wheels}")
+        run_tool("make", "--silent", "-C", REPOSITORY, "wheels", f"WHEELS={wheels}")
         pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "install")
         options += ["--quiet", "--disable-pip-version-check"]
-        _run(*pip, *options, *sorted(Path(wheels).glob("*.whl")))
+        run_tool(*pip, *options, *sorted(Path(wheels).glob("*.whl")))
 
 
 def _forget_others(environment: Path) -> None:
@@ -84,7 +84,7 @@ def _forget_others(environment: Path) -> None:
         shutil.rmtree(old, ignore_errors=True)
 
 
-def _run(*words: object) -> None:
+def run_tool(*words: object) -> None:
     command = [str(word) for word in words]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode:

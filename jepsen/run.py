@@ -17,6 +17,7 @@ from pathlib import Path
 from random import Random
 
 from jepsen import nemeses, security, storage, variants, watchdog
+from jepsen.checkers.faults import has_fired
 from jepsen.cluster import NodeFailed, TestedCluster
 from jepsen.history import NEMESIS
 from jepsen.hosts import CLIENTS, Hosts
@@ -30,6 +31,7 @@ from jepsen.workloads.workload import WorkloadOptions, together
 
 RUNS = REPOSITORY / "results" / "jepsen"
 CALM_S = (0.5, 4.0)  # between two faults of a nemesis
+ATTEMPTS_MAX = 3  # for a fault that has not fired
 START_S = 60.0
 DRAIN_S = 60.0
 OVERHEAD_S_MAX = 900.0  # A run may take this long plus twice its period of faults.
@@ -64,6 +66,8 @@ def run(options: RunOptions, folder: Path) -> None:
     program = environment / "bin" / "quorumq"
     if options.variant is not None:
         program = variants.install(options.variant, environment)
+    for name in options.workloads:
+        workload_class(name, options.workload_options.client).install()
     with Hosts(options.nodes, folder=folder / "data") as hosts:
         hosts.enter(CLIENTS)
         try:
@@ -140,6 +144,8 @@ class _Run:
                 closing.callback(self._leaders.close)
                 for nemesis in self._nemeses:
                     closing.callback(nemesis.close)
+                for workload in self._workloads:
+                    closing.callback(workload.close)
 
     async def _load(self) -> None:
         """The workload, with faults first and without them at the end."""
@@ -197,24 +203,35 @@ class _Run:
             self._failures.append(f"after {nemesis.name}: {error}")
 
     async def _rotate(self) -> None:
-        """Lets the cluster recover between faults. Each one occurs, even if that takes longer."""
-        for turn, nemesis in enumerate(cycle(self._nemeses)):
+        """Lets the cluster recover between faults. Each one occurs, even if that takes longer or
+        needs further attempts, as when a slow cluster gives up a change of members."""
+        attempts_left = dict.fromkeys(self._nemeses, ATTEMPTS_MAX)
+        for nemesis in cycle(self._nemeses):
             is_late = await self._is_calm_after(nemesis.random.uniform(*CALM_S))
-            if is_late and turn >= len(self._nemeses):
+            if is_late and not any(attempts_left.values()):
                 return
+            if is_late and not attempts_left[nemesis]:
+                continue
             try:
-                await self._break_and_heal(nemesis)
+                if has_fired(await self._break_and_heal(nemesis)):
+                    attempts_left[nemesis] = 0
+                elif attempts_left[nemesis]:
+                    attempts_left[nemesis] -= 1
                 await self._cluster.wait_ready(self._cluster.nodes)
             except NodeFailed as error:
                 self._failures.append(f"after {nemesis.name}: {error}")
                 return
 
-    async def _break_and_heal(self, nemesis: Nemesis) -> None:
+    async def _break_and_heal(self, nemesis: Nemesis) -> object:
+        """Returns what the nemesis did."""
         self._recorder.write(NEMESIS, "invoke", nemesis.name, None)
         try:
             done = await nemesis.inject()
             self._recorder.write(NEMESIS, "ok", nemesis.name, done)
-            await self._is_calm_after(nemesis.random.uniform(*nemesis.lasts_s))
+            shortest_s, longest_s = nemesis.lasts_s
+            await asyncio.sleep(shortest_s)  # A fault that begins late must still take effect.
+            await self._is_calm_after(nemesis.random.uniform(0, longest_s - shortest_s))
+            return done
         finally:
             self._recorder.write(NEMESIS, "invoke", "heal", nemesis.name)
             await nemesis.heal()

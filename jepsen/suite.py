@@ -36,9 +36,12 @@ STUBS = ("--client", "stubs")
 SECURE = ("--secure",)
 TIERED, ENCRYPTED = "--tiered", "--encrypted"
 KAFKA = ("--client", "confluent-kafka")
+JMS = "openwire,amqp10"
 # If these overlapped, the cluster would rarely be available and the clients would achieve little.
 THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
 FOUR_FAULTS = f"pause,{THREE_FAULTS}"
+# These targets leave the seed no harmless choice, such as a slight drift or a change of leader.
+OTHER_FAULTS = "pause:leaders,clock:jump,membership:replace,disk-full:no-space,corrupt:one"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
@@ -66,7 +69,13 @@ SUITES = {
                 (*KAFKA, IN_TURN, "--nodes=3", "--rate=600"),
                 30,
             ),
-            Mix("stomp,mqtt", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 20),
+            Mix(f"stomp,mqtt,{JMS}", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=900"), 20),
+            Mix(
+                "log,queue",
+                OTHER_FAULTS,
+                (*SOON_DEAD, IN_TURN, "--nodes=4", "--partitions=2", "--rate=200"),
+                20,
+            ),
         ),
     ),
     "full": (
@@ -126,6 +135,8 @@ SUITES = {
             Mix("log,queue", f"wipe,{THREE_FAULTS}", (TIERED, ENCRYPTED, *SOON_DEAD, IN_TURN)),
             Mix("outage", "power-loss,power-loss-all", ("--nodes=3", IN_TURN), 60),
             Mix("outage", "power-loss,kill-worker", (*WORKERS, ENCRYPTED, IN_TURN), 60),
+            Mix(JMS, THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 45),
+            Mix(JMS, "kill,partition,pause", (*SECURE, IN_TURN, "--nodes=3", "--rate=600"), 45),
         ),
     ),
 }

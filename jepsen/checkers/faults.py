@@ -8,6 +8,12 @@ from jepsen.checkers.findings import Findings
 from jepsen.history import HistoryEvent
 
 
+def has_fired(effect: object) -> bool:
+    """Takes what a nemesis says that it did."""
+    has_failed = isinstance(effect, dict) and "error" in effect
+    return bool(effect) and not has_failed
+
+
 class FaultLog:
     """Collects the names of the faults that were `attempted` so far and of those that `fired`."""
 
@@ -21,8 +27,7 @@ class FaultLog:
             return
         if event["type"] == "invoke":
             self.attempted.add(name)
-        has_failed = isinstance(effect, dict) and "error" in effect
-        if event["type"] == "ok" and effect and not has_failed:
+        if event["type"] == "ok" and has_fired(effect):
             self.fired.add(name)
 
     def require(self, nemeses: Sequence[str], findings: Findings) -> None:

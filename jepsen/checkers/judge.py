@@ -9,6 +9,7 @@ from jepsen.checkers.amqp import AmqpChecker
 from jepsen.checkers.bank import BankChecker
 from jepsen.checkers.compaction import CompactionChecker
 from jepsen.checkers.coverage import CoverageChecker
+from jepsen.checkers.destinations import InboxChecker
 from jepsen.checkers.faults import FaultLog
 from jepsen.checkers.findings import Findings
 from jepsen.checkers.growth import GrowthChecker
@@ -24,7 +25,6 @@ from jepsen.checkers.redis import RedisChecker
 from jepsen.checkers.registers import RegisterChecker
 from jepsen.checkers.reuse import ReuseChecker
 from jepsen.checkers.sqs import SqsChecker
-from jepsen.checkers.stomp import StompChecker
 from jepsen.history import NEMESIS, HistoryEvent
 
 GROUPS, CONSUMER_GROUPS = (
@@ -40,7 +40,7 @@ MQTT = "mqtt"
 OUTAGE = "outage"
 REDIS = "redis"
 REUSE = "reuse"
-STOMP = "stomp"
+DESTINATIONS = ("stomp", "openwire", "amqp10")
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
@@ -102,8 +102,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [RedisChecker()]
     if workload == REUSE:
         return [ReuseChecker()]
-    if workload == STOMP:
-        return [StompChecker()]
+    if workload in DESTINATIONS:
+        return [InboxChecker()]
     is_compacted = workload == COMPACTION
     checkers: list[Checker] = [
         CoverageChecker(records),

@@ -14,14 +14,15 @@ from jepsen.run import new_folder
 from jepsen.suite import INVALID, VALID
 from jepsen.variants import Variant
 from jepsen.variants.delivery import DELIVERY
+from jepsen.variants.destinations import DESTINATIONS
 from jepsen.variants.mqtt import MQTT
 from jepsen.variants.replication import REPLICATION
-from jepsen.variants.stomp import STOMP
 from jepsen.variants.transactions import TRANSACTIONS
 from jepsen.verdict import read_verdict
 
 VARIANTS = {
-    variant.name: variant for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS, *STOMP, *MQTT)
+    variant.name: variant
+    for variant in (*REPLICATION, *DELIVERY, *TRANSACTIONS, *DESTINATIONS, *MQTT)
 }
 RUNS_MAX = 3
 _HEAD = (

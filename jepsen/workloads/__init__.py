@@ -12,6 +12,7 @@ from jepsen.workloads.consuming import (
     QueueWorkload,
 )
 from jepsen.workloads.growth import GrowthGroupsWorkload, GrowthWorkload
+from jepsen.workloads.jms import Amqp10Workload, OpenWireWorkload
 from jepsen.workloads.kafka import (
     ConsumerGroupsWorkload,
     KafkaCompactionWorkload,
@@ -49,6 +50,8 @@ WORKLOADS: dict[str, type[Workload]] = {
     "reuse": ReuseWorkload,
     "outage": OutageWorkload,
     "stomp": StompWorkload,
+    "openwire": OpenWireWorkload,
+    "amqp10": Amqp10Workload,
     "mqtt": MqttWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,

@@ -81,6 +81,13 @@ class Workload(ABC):
         if self.client == KAFKA:
             cluster.serve_kafka()
 
+    @classmethod  # noqa: B027, most have nothing to do
+    def install(cls) -> None:
+        """Builds its client programs, before the run leaves the machine's network."""
+
+    def close(self) -> None:  # noqa: B027
+        """Ends its client programs, however the run has ended."""
+
     @abstractmethod
     async def set_up(self) -> None:
         """Topics and subscriptions, while nothing is broken."""

@@ -1,25 +1,13 @@
-import static java.nio.charset.StandardCharsets.UTF_8;
-
-import com.google.gson.Gson;
-import jakarta.jms.JMSException;
-import java.io.BufferedReader;
 import java.io.IOException;
-import java.io.InputStreamReader;
 import java.net.InetAddress;
 import java.net.ServerSocket;
-import java.net.Socket;
-import java.util.Map;
 import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.broker.region.policy.PolicyEntry;
 import org.apache.activemq.broker.region.policy.PolicyMap;
 import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
 
-/**
- * Runs an ActiveMQ broker and the JMS clients of generated deployments in one JVM. Each connection
- * to the control port drives one client, with a line of JSON for each request and response.
- */
+/** Runs an ActiveMQ broker and the {@link ClientServer} of generated deployments in one JVM. */
 public final class DeploymentServer {
-  private static final Gson JSON = new Gson();
   private static final int EXPIRY_PERIOD_MS = 1000;
   private static final int DEAD_LETTERS_MAX = 100_000; // All deployments share ActiveMQ.DLQ.
   private static final int JOURNAL_FILE_BYTES = 4 << 20;
@@ -36,10 +24,7 @@ public final class DeploymentServer {
     int port = Integer.parseInt(arguments[0]);
     try (var control = new ServerSocket(port, 0, InetAddress.getByName("127.0.0.1"))) {
       System.out.println("The broker is ready.");
-      while (true) {
-        var socket = control.accept();
-        new Thread(() -> serve(socket)).start();
-      }
+      ClientServer.accept(control);
     }
   }
 
@@ -65,26 +50,5 @@ public final class DeploymentServer {
     broker.setDestinationPolicy(policies);
     broker.setPersistenceAdapter(store);
     return broker;
-  }
-
-  private static void serve(Socket socket) {
-    try (socket;
-        var client = new RemoteClient()) {
-      var lines = new BufferedReader(new InputStreamReader(socket.getInputStream(), UTF_8));
-      for (var line = lines.readLine(); line != null; line = lines.readLine()) {
-        var response = respond(client, JSON.fromJson(line, RemoteClient.Request.class));
-        socket.getOutputStream().write((JSON.toJson(response) + "\n").getBytes(UTF_8));
-      }
-    } catch (IOException | JMSException failure) {
-      failure.printStackTrace();
-    }
-  }
-
-  private static Map<String, Object> respond(RemoteClient client, RemoteClient.Request request) {
-    try {
-      return Map.of("messages", client.execute(request));
-    } catch (JMSException refusal) {
-      return Map.of("error", refusal.toString());
-    }
   }
 }

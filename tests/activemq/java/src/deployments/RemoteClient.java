@@ -1,13 +1,16 @@
 import jakarta.jms.Connection;
+import jakarta.jms.ConnectionFactory;
 import jakarta.jms.DeliveryMode;
 import jakarta.jms.Destination;
 import jakarta.jms.JMSException;
 import jakarta.jms.Message;
 import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageProducer;
 import jakarta.jms.Queue;
 import jakarta.jms.Session;
 import jakarta.jms.Topic;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import org.apache.activemq.ActiveMQConnection;
@@ -23,6 +26,8 @@ final class RemoteClient implements AutoCloseable {
   record Request(
       String call,
       String url,
+      String user,
+      String password,
       int mode,
       String destination,
       String selector,
@@ -34,6 +39,7 @@ final class RemoteClient implements AutoCloseable {
       Content content) {}
 
   private final List<Message> received = new ArrayList<>();
+  private final Map<String, MessageProducer> producers = new HashMap<>();
   private Connection connection;
   private Session session;
   private MessageConsumer consumer;
@@ -49,8 +55,10 @@ final class RemoteClient implements AutoCloseable {
       }
       case "connect" -> connect(request);
       case "send" -> send(destination(request), request.content());
+      case "publish" -> producer(request).send(session.createTextMessage(request.content().body()));
       case "subscribe" -> subscribe(request);
       case "acknowledge" -> acknowledge(received.get(request.index()), request.outcome());
+      case "check" -> connection.getClientID(); // This throws if the connection has failed.
       case "commit" -> session.commit();
       case "undo" -> undo();
       case "poison" -> poison();
@@ -71,11 +79,11 @@ final class RemoteClient implements AutoCloseable {
   }
 
   private void connect(Request request) throws JMSException {
-    if (request.url().startsWith("amqp:")) {
-      connection = new JmsConnectionFactory(request.url()).createConnection();
-    } else {
-      connection = new ActiveMQConnectionFactory(request.url()).createConnection();
-    }
+    ConnectionFactory factory =
+        request.url().startsWith("amqp")
+            ? new JmsConnectionFactory(request.url())
+            : new ActiveMQConnectionFactory(request.url());
+    connection = factory.createConnection(request.user(), request.password());
     connection.start();
     boolean isTransacted = request.mode() == Session.SESSION_TRANSACTED;
     session = connection.createSession(isTransacted, request.mode());
@@ -96,6 +104,14 @@ final class RemoteClient implements AutoCloseable {
         producer.send(message, mode, content.priority(), content.ttlMs());
       }
     }
+  }
+
+  /** Keeps the producer open, because closing it can wait until its messages are stored. */
+  private MessageProducer producer(Request request) throws JMSException {
+    if (!producers.containsKey(request.destination())) {
+      producers.put(request.destination(), session.createProducer(destination(request)));
+    }
+    return producers.get(request.destination());
   }
 
   private void subscribe(Request request) throws JMSException {

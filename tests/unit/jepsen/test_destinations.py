@@ -1,4 +1,4 @@
-"""The STOMP checker rejects each kind of wrong history and accepts its correct neighbours."""
+"""The inbox checker rejects each kind of wrong history and accepts its correct neighbours."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from jepsen.checkers.judge import judge
 from tests.unit.history_model import ToldHistory
 
 
-class StompScript(ToldHistory):
+class InboxScript(ToldHistory):
     """Sends to the inbox `in`. Transactions of consumers send to `out`."""
 
     def run(self, process: int, function: str, end: str = "ok", **value: Any) -> None:
         for kind in ("invoke", end):
-            self.tell(process, kind, f"stomp-{function}", value)
+            self.tell(process, kind, f"inbox-{function}", value)
 
     def send(self, *numbers: int, end: str = "ok", ending: str | None = None) -> None:
         self.run(0, "send", end, sends=[["in", number] for number in numbers], ending=ending)
@@ -33,18 +33,18 @@ class StompScript(ToldHistory):
         self.deliver(number, inbox=inbox, again=again)
         self.ack(number, inbox=inbox)
 
-    def outcome(self, drain: str = "ok") -> str:
+    def outcome(self, drain: str = "ok", workload: str = "stomp") -> str:
         """Ends the run and returns the kinds of anomalies, or the verdict if there are none."""
         self.tell(9, "invoke", "drain")
         self.tell(9, drain, "drain", [])
-        findings = judge(self.events, "stomp")
+        findings = judge(self.events, workload)
         return ",".join(sorted(findings.counts)) or findings.verdict
 
 
 @pytest.fixture
-def history() -> StompScript:
+def history() -> InboxScript:
     """Begins with one of each operation that a valid run needs."""
-    script = StompScript()
+    script = InboxScript()
     script.run(1, "subscribe", inbox="in")
     script.send(100)
     script.send(101, ending="abort")
@@ -59,6 +59,23 @@ def history() -> StompScript:
 def test_only_a_message_with_a_receipt_must_arrive(history, ending, end, expected) -> None:
     history.send(1, end=end, ending=ending)
     assert history.outcome() == expected
+
+
+@pytest.mark.parametrize("workload", ["openwire", "amqp10"])
+def test_a_loss_is_found_in_each_protocol(history, workload) -> None:
+    history.send(1)
+    assert history.outcome(workload=workload) == "lost"
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_an_ack_without_a_receipt_may_or_may_not_take_effect(history, returns) -> None:
+    history.send(1)
+    history.deliver(1)
+    history.run(1, "ack", inbox="in", values=[1], sends=[], ending=None, has_receipt=False)
+    history.run(2, "subscribe", inbox="in")
+    if returns:
+        history.deliver(1, again=True, to=2)
+    assert history.outcome() == "valid"
 
 
 def test_a_message_must_reach_each_durable_subscriber(history) -> None:
@@ -153,4 +170,4 @@ def test_only_one_transaction_consumes_a_message(history, commits, expected) -> 
 def test_a_run_that_proves_nothing_is_unknown(history) -> None:
     history.send(1)
     assert history.outcome(drain="info") == "unknown"
-    assert StompScript().outcome() == "unknown"
+    assert InboxScript().outcome() == "unknown"

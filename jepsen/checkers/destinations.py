@@ -1,4 +1,4 @@
-"""Checks the history of the `stomp` workload, using only what a STOMP client can observe.
+"""Checks the history of `stomp`, `openwire` or `amqp10`, using only what a client can observe.
 
 An inbox is a queue or a durable subscription. No value is sent twice, so a delivery shows that
 the transaction which sent it has committed, even if its client never learned that.
@@ -20,43 +20,45 @@ InboxValue = tuple[str, int]
 
 
 @dataclass
-class StompWrite:
-    """Holds the SENDs and ACKs under one receipt, with the indexes of its events."""
+class InboxWrite:
+    """Holds the sends and acknowledgements of one operation, with the indexes of its events."""
 
     sends: list[InboxValue]
     acks: list[InboxValue]
     ending: str | None  # This is None outside a transaction.
     invoked: int
-    confirmed: int | None = None
+    has_receipt: bool  # Otherwise its completion proves nothing.
+    completed: int | None = None
 
 
-class StompLedger:
+class InboxLedger:
     """Tracks what the inboxes still owe. The workload uses it to end its drain early."""
 
     def __init__(self) -> None:
-        self.writes: list[StompWrite] = []
+        self.writes: list[InboxWrite] = []
         self.delivered: dict[InboxValue, int] = {}
-        self._open: dict[int | str, StompWrite] = {}
+        self._open: dict[int | str, InboxWrite] = {}
 
     def observe(self, event: HistoryEvent) -> None:
         function, kind, value, index = event["f"], event["type"], event["value"], event["index"]
-        if function == "stomp-deliver" and kind == "ok":
+        if function == "inbox-deliver" and kind == "ok":
             for number, _ in value["messages"]:
                 self.delivered.setdefault((value["inbox"], number), index)
-        elif function in ("stomp-send", "stomp-ack") and kind == "invoke":
+        elif function in ("inbox-send", "inbox-ack") and kind == "invoke":
             sends = [(inbox, number) for inbox, number in value["sends"]]
             acks = [(value["inbox"], number) for number in value.get("values", ())]
-            self._open[event["process"]] = StompWrite(sends, acks, value["ending"], index)
-            self.writes.append(self._open[event["process"]])
-        elif function in ("stomp-send", "stomp-ack") and kind == "ok":
-            self._open.pop(event["process"]).confirmed = index
+            write = InboxWrite(sends, acks, value["ending"], index, value.get("has_receipt", True))
+            self._open[event["process"]] = write
+            self.writes.append(write)
+        elif function in ("inbox-send", "inbox-ack") and kind == "ok":
+            self._open.pop(event["process"]).completed = index
 
-    def effective_from(self, write: StompWrite) -> int | None:
+    def effective_from(self, write: InboxWrite) -> int | None:
         """Returns the first event that proves that all of the write has happened, if any."""
-        if write.ending == ABORT:
+        if write.ending == ABORT or not write.has_receipt:
             return None
         seen = [self.delivered.get(sent) for sent in write.sends] if write.ending else []
-        return min((index for index in (*seen, write.confirmed) if index is not None), default=None)
+        return min((index for index in (*seen, write.completed) if index is not None), default=None)
 
     def missing(self) -> Iterator[tuple[str, InboxValue, int]]:
         """Yields what must still be in an inbox, with the kind of anomaly and the proof."""
@@ -64,7 +66,7 @@ class StompLedger:
         taken: set[InboxValue] = set()
         for write in self.writes:
             if self.effective_from(write) is not None:
-                kind = "torn" if write.confirmed is None else "lost"
+                kind = "torn" if write.completed is None else "lost"
                 owed |= dict.fromkeys(write.sends, (kind, write.invoked))
                 taken.update(write.acks)
             elif write.ending != ABORT and not write.sends:  # Nothing shows its outcome.
@@ -74,19 +76,19 @@ class StompLedger:
                 yield kind, message, index
 
 
-class StompChecker:
+class InboxChecker:
     """Finds messages that were lost, revived, stored twice or never sent, and torn transactions."""
 
     def __init__(self) -> None:
-        self._ledger = StompLedger()
+        self._ledger = InboxLedger()
         self._subscribed: dict[int | str, int] = {}
         # Each has the index of its SUBSCRIBE and its own, and the `redelivered` flag.
         self._deliveries: list[tuple[InboxValue, int, int, bool]] = []
-        self._before_drain: list[StompWrite] = []
+        self._before_drain: list[InboxWrite] = []
         self._is_drained = False
 
     def handlers(self) -> dict[str, Handler]:
-        return {"drain": self._drain, **{f"stomp-{name}": self._observe for name in _FUNCTIONS}}
+        return {"drain": self._drain, **{f"inbox-{name}": self._observe for name in _FUNCTIONS}}
 
     def finish(self, findings: Findings) -> None:
         self._check_origins(findings)
@@ -97,7 +99,7 @@ class StompChecker:
                 findings.add(kind, text, index)
         else:
             findings.doubt("the inboxes were not drained, so losses cannot be ruled out")
-        done = [write for write in self._before_drain if write.confirmed is not None]
+        done = [write for write in self._before_drain if write.completed is not None]
         for what, is_tested in {
             "a SEND": any(write.sends and not write.ending for write in done),
             "an ACK": any(write.acks and not write.ending for write in done),
@@ -105,7 +107,7 @@ class StompChecker:
             "an ABORT": any(write.ending == ABORT for write in done),
         }.items():
             if not is_tested:
-                findings.doubt(f"no receipt for {what} arrived before the drain")
+                findings.doubt(f"no client completed {what} before the drain")
 
     def _check_origins(self, findings: Findings) -> None:
         origins = {sent: write for write in self._ledger.writes for sent in write.sends}
@@ -124,7 +126,7 @@ class StompChecker:
 
     def _check_acknowledgements(self, findings: Findings) -> None:
         settled: dict[InboxValue, int] = {}
-        committed: dict[InboxValue, StompWrite] = {}
+        committed: dict[InboxValue, InboxWrite] = {}
         for write in self._ledger.writes:
             if (index := self._ledger.effective_from(write)) is None:
                 continue
@@ -147,9 +149,9 @@ class StompChecker:
     def _observe(self, event: HistoryEvent) -> None:
         self._ledger.observe(event)
         step, value, index = (event["f"], event["type"]), event["value"], event["index"]
-        if step == ("stomp-subscribe", "invoke"):
+        if step == ("inbox-subscribe", "invoke"):
             self._subscribed[event["process"]] = index
-        elif step == ("stomp-deliver", "ok"):
+        elif step == ("inbox-deliver", "ok"):
             subscribed = self._subscribed[event["process"]]
             for number, flag in value["messages"]:
                 self._deliveries.append(((value["inbox"], number), subscribed, index, flag))

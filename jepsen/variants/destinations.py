@@ -1,0 +1,62 @@
+"""Deliberate bugs in receipts, which the `stomp`, `openwire` and `amqp10` workloads must detect."""
+
+from __future__ import annotations
+
+from jepsen.variants import Change, Variant
+
+_OPTIONS = ("--nemesis=power-loss-all", "--rate=600")
+
+DESTINATIONS = (
+    Variant(
+        "receipt-before-send",
+        "The STOMP listener sends the receipt for a SEND before the message is stored.",
+        ("--workload=stomp", *_OPTIONS),
+        (
+            Change(
+                "node/protocols/activemq/stomp/session.py",
+                "            return self.client.send(message, answer.finish)\n",
+                "            answer.finish()\n"
+                "            return self.client.send(message, answer.finish)\n",
+            ),
+        ),
+    ),
+    Variant(
+        "receipt-before-ack",
+        "The STOMP listener sends the receipt for an ACK before the message is settled.",
+        ("--workload=stomp", *_OPTIONS),
+        (
+            Change(
+                "node/protocols/activemq/stomp/answers.py",
+                "            self._settlements += 1\n",
+                "            pass\n",
+            ),
+        ),
+    ),
+    Variant(
+        "response-before-send",
+        "The OpenWire listener responds to a send before the message is stored.",
+        ("--workload=openwire", *_OPTIONS),
+        (
+            Change(
+                "node/protocols/activemq/openwire/producing.py",
+                "            done = partial(self._respond, asked)\n",
+                "            self._respond(asked, None)\n            done = lambda failure: None\n",
+            ),
+        ),
+    ),
+    Variant(
+        "accepted-before-send",
+        "The AMQP 1.0 listener accepts a message before it is stored.",
+        ("--workload=amqp10", *_OPTIONS),
+        (
+            Change(
+                "node/protocols/amqp10/incoming.py",
+                "        if self.passing is not None:\n            self._postpone(",
+                "        if transaction is None and isinstance(self.attach.target, p.Target):\n"
+                "            self.settle([delivery], p.ACCEPTED)\n"
+                "            delivery = PRESETTLED\n"
+                "        if self.passing is not None:\n            self._postpone(",
+            ),
+        ),
+    ),
+)
