@@ -157,7 +157,10 @@ def random_command(random, p):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seeds", tiered([range(30), range(30, 200), range(200, 4_000)], longer=1))
+@pytest.mark.parametrize(
+    "seeds",
+    tiered([range(30), *(range(first, first + 200) for first in range(30, 4_000, 200))], longer=1),
+)
 def test_accounts_balance_after_every_command_and_survive_a_restart(seeds):
     for seed in seeds:
         random, p, checkpoint = Random(seed), counting(), Checkpoint()
