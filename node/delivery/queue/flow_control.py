@@ -33,9 +33,11 @@ _TOLERATED_S = 0.2  # It must exceed that share for a while, so that one slow fl
 _WINDOW_RECORDS_MIN = 16
 BATCH_RECORDS_MIN = 10  # The same holds for a smaller pull, whose waiting does not count at all.
 # Workers that take one record at a time wait a Raft round after each job, even on an idle broker.
-# That counts for less, unless their jobs have recently taken almost no time.
+# That counts for less, unless they are prompt.
 _WORKER_WEIGHT = 0.4
-_PROMPT_JOB_S = 0.04  # It includes the time in a busy node's sockets.
+# A consumer is prompt for a while after it has settled its window, or BATCH_RECORDS_MIN records, in
+# this time. That includes the time in a busy node's sockets.
+_PROMPT_S = 0.04
 _PROMPT_FOR_S = 10.0
 _CALLERS_MAX = 256
 _BACKLOG_S = 0.05  # A backlog that is delivered in this time causes no pause.
@@ -57,31 +59,41 @@ class WaitMeter:
         self._observed_at = 0.0
         self._weight = 0.0
         self._held = 0
+        self._working = 0  # consumers
         self._jobs = 0
         self._jobs_s = 0.0
         self._prompt_until = 0.0
 
-    def observe(self, room: int, held: int, room_max: int, consumers: int = 1) -> None:
-        """Takes the present state. The node counts at most `room_max` for one consumer."""
+    def observe(self, room: int, held: int, committing: int, room_max: int, consumers: int) -> None:
+        """Takes the present state. Transactions are `committing` some of the `held` records. The
+        node counts at most `room_max` for one consumer."""
         now = self._now()
-        self.total_us += int(1e6 * self._weight * (now - self._observed_at))
-        self._weight = waiting_weight(room, held, room_max)
-        if 1 < room + held <= consumers and room_max > 1:
-            self._time_jobs(now, held, consumers)
-            if now > self._prompt_until:
-                self._weight *= _WORKER_WEIGHT
+        elapsed_s = now - self._observed_at
+        self.total_us += int(1e6 * self._weight * elapsed_s)
+        self._jobs_s += self._working * elapsed_s
+        self._jobs += max(0, self._held - held)
+        batch_records = min(room + held, BATCH_RECORDS_MIN * consumers)
+        if self._jobs >= 2 * batch_records > 0:
+            self._review_jobs(now, batch_records / consumers)
         self._observed_at = now
         self._held = held
+        self._working = min(held, consumers - bool(committing))
 
-    def _time_jobs(self, now: float, held: int, consumers: int) -> None:
-        """Notes whether the consumers have held their latest records only briefly, on average."""
-        self._jobs_s += self._held * (now - self._observed_at)
-        self._jobs += max(0, self._held - held)
-        if self._jobs >= 2 * consumers:
-            if self._jobs_s < self._jobs * _PROMPT_JOB_S:
-                self._prompt_until = now + _PROMPT_FOR_S
-            self._jobs = 0
-            self._jobs_s = 0.0
+        factor = 1.0
+        if now < self._prompt_until:
+            room_max = min(room_max, BATCH_RECORDS_MIN)
+            if committing >= BATCH_RECORDS_MIN:  # Its consumer's other records wait for it too.
+                committing = max(committing, held // consumers)
+        elif 1 < room + held <= consumers and room_max > 1:
+            factor = _WORKER_WEIGHT
+        self._weight = factor * waiting_weight(room + committing, held - committing, room_max)
+
+    def _review_jobs(self, now: float, records: float) -> None:
+        """Notes whether a consumer has lately settled so many records promptly, on average."""
+        if records * self._jobs_s / self._jobs < _PROMPT_S:
+            self._prompt_until = now + _PROMPT_FOR_S
+        self._jobs = 0
+        self._jobs_s = 0.0
 
     def total_until_now_us(self) -> int:
         return self.total_us + int(1e6 * self._weight * (self._now() - self._observed_at))

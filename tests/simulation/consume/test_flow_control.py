@@ -155,9 +155,10 @@ async def test_transactions_are_slowed(cluster, *, protocol, publish):
     await load.receiving.close()
 
 
+@pytest.mark.parametrize("window", [WINDOW, 4 * WINDOW])
 @with_slow_disks
-async def test_a_consumer_that_acknowledges_in_transactions_keeps_up(cluster):
-    load = await Load.open(cluster)
+async def test_a_consumer_that_acknowledges_in_transactions_keeps_up(cluster, *, window):
+    load = await Load.open(cluster, window=window)
     channel = load.receiving.consumer
     await channel.call(m.TxSelect())
 
