@@ -1,4 +1,4 @@
-"""Implements `python -m bench capacity`, which measures the rates of the manual's sizing page."""
+"""Implements `python -m bench capacity`, which measures the latency of quorumq at given rates."""
 
 from __future__ import annotations
 
