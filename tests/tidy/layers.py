@@ -63,7 +63,10 @@ IMPURE = (
 # These import less than their position would allow. The first match applies.
 RESTRICTED = {
     # The connection layer knows no protocol, and adapters reach the broker only through its API.
-    "node.protocols.connection": ("node.api", "node.base", "cluster.tasks", *_TLS, "quorumq.v1"),
+    "node.protocols.connection": (
+        *("node.api", "node.base", "cluster.loop_pass", "cluster.tasks"),
+        *(*_TLS, "quorumq.v1"),
+    ),
     "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
     "node.store.storage": (
         "node.base",
