@@ -157,11 +157,13 @@ class _Run:
         await together(*(workload.set_up() for workload in self._workloads))
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(together(*(workload.run() for workload in self._workloads)))
-            await self._wait_until_working()
-            await self._break_things()
-            await self._cluster.wait_ready(self._cluster.nodes)
-            for workload in self._workloads:
-                workload.stop()
+            try:
+                await self._wait_until_working()
+                await self._break_things()
+                await self._cluster.wait_ready(self._cluster.nodes)
+            finally:  # A client library may swallow the cancellation that follows a failure.
+                for workload in self._workloads:
+                    workload.stop()
             try:
                 async with asyncio.timeout(DRAIN_S):
                     await asyncio.shield(running)
