@@ -105,6 +105,8 @@ async def _receive(world, random, queue, consumer, name, opened_at):
         with suppress(TimeoutError):
             got.append(await consumer.receive(0.3))
         got += await consumer.take(len(consumer.dispatches))
+        if got and _has_lost_its_messages(world, consumer.client):
+            return  # They have returned to the queue while they were in the client's buffer.
         values = [one.message.content[-VALUE_BYTES:] for one in got]  # A text follows its size.
         handlings = world.received(queue, name, values, asked_at=opened_at, buffered_since=taken_at)
         taken_at = now()
