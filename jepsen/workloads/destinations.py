@@ -20,18 +20,24 @@ from jepsen.hosts import address_of
 from jepsen.recorder import Recorder
 from jepsen.workloads.workload import ProcessEnded, Workload, WorkloadOptions, together
 
-ORDERS, FORWARDED, BACKLOG = "orders", "forwarded", "backlog"
+ORDERS = "orders"
+FORWARDED = "forwarded"
+BACKLOG = "backlog"
 EVENTS = "events"  # a topic
 DURABLE = ("first", "second")  # its subscribers
 INBOXES = (ORDERS, FORWARDED, BACKLOG, *DURABLE)
 ROUTES = {ORDERS: (ORDERS,), BACKLOG: (BACKLOG,), FORWARDED: (FORWARDED,), EVENTS: DURABLE}
 # The backlog and the second durable subscription wait for the drain.
 CONSUMED = (ORDERS, ORDERS, FORWARDED, FORWARDED, DURABLE[0])
-SENDERS, BATCH_MAX, SEND_SHARE = 4, 8, 0.1
+SENDERS = 4
+BATCH_MAX = 8
+SEND_SHARE = 0.1
 ENDINGS = (COMMIT, COMMIT, ABORT)
 PREFETCHES = (5, 50, 1_000)
 LIFE_S = (1.0, 6.0)  # of a connection
-WAIT_S, RETRY_S, DRAIN_S = 0.1, 0.3, 180.0
+WAIT_S = 0.1
+RETRY_S = 0.3
+DRAIN_S = 180.0
 # The drain ends after this long without a delivery, or after the longer time if one is missing.
 QUIET_S, MISSING_S = 2.0, 45.0
 
