@@ -4,9 +4,18 @@ import sys
 from uuid import uuid4
 
 from proton import Delivery, Message, symbol, ulong
-from proton.handlers import MessagingHandler
+from proton.handlers import IOHandler, MessagingHandler
 from proton.reactor import Container
 from proton.utils import BlockingConnection
+
+
+class SocketHandler(IOHandler):
+    """Avoids an AttributeError in Proton 0.40, when one poll finds both the end of a connection and
+    its heartbeat due. That is likely after `Failover` has blocked for a while."""
+
+    def on_selectable_expired(self, event):
+        if not event.selectable.is_terminal:
+            super().on_selectable_expired(event)
 
 
 class Failover(MessagingHandler):
@@ -66,6 +75,7 @@ def checks(nodes, address):
 if __name__ == "__main__":
     mode, listed, name = sys.argv[1:]
     if mode == "failover":
-        Container(Failover(listed.split(","), f"/queues/{name}")).run()
+        failover = Failover(listed.split(","), f"/queues/{name}")
+        Container(failover, global_handler=SocketHandler()).run()
     else:
         checks(listed.split(","), f"/queue/{name}")

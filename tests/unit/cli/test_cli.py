@@ -265,13 +265,16 @@ def test_servers_come_from_the_environment(closed_port: int) -> None:
     assert server in ended.stderr
 
 
+# The call starts gRPC's core. `channel_ready_future` would also start a daemon thread, which can
+# hold the channel's lock when the interpreter ends it. The channel's finalizer then waits forever.
 _FORKS = """
-import os, sys
+import contextlib, os, sys
 from node.cli import root
 root.run(["--server", sys.argv[1], "--timeout", "0.3", "topic", "list"])
 import grpc
 with grpc.insecure_channel(sys.argv[1]) as channel:
-    grpc.channel_ready_future(channel)
+    with contextlib.suppress(grpc.RpcError):
+        channel.unary_unary("/none")(b"", timeout=5)
     child = os.fork()
     if not child:
         os._exit(len(os.listdir("/proc/self/task")))
