@@ -31,6 +31,7 @@ _UNSUPPORTED = errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM
 _EXIT_POLL_S = 0.02
 _PARENT_POLL_S = 0.5
 _SOCKET_DIRECTORY = "/tmp"  # $TMPDIR can be too long for a socket address.
+_SHARED_MEMORY = "/dev/shm"
 _CHUNK_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 _MADV_COLLAPSE = 25  # Linux 6.1
@@ -114,10 +115,13 @@ def kill_at_parent_exit(parent_pid: int) -> None:
 
 
 def memory_file(name: str) -> int:
-    """Returns the descriptor of a new file that is on no disk. Needs Linux."""
-    if sys.platform != "linux":
-        raise NotImplementedError
-    return os.memfd_create(name)
+    """Returns the descriptor of a new, unlinked file. It is on no disk if the system allows it."""
+    if sys.platform == "linux":
+        with suppress(*_MISSING):
+            return os.memfd_create(name)
+    directory = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    with tempfile.TemporaryFile(prefix=name, dir=directory) as file:
+        return os.dup(file.fileno())
 
 
 @contextmanager

@@ -13,9 +13,9 @@ _SIZE = WORKERS_MAX * ClaimedTotals.BYTES_PER_WORKER
 
 
 def create() -> int:
-    """Returns a descriptor for the workers to inherit. It takes no disk space."""
+    """Returns a descriptor for the workers to inherit."""
     descriptor = memory_file("claimed-space")
-    os.ftruncate(descriptor, _SIZE)
+    os.write(descriptor, bytes(_SIZE))  # Filling a hole later could raise SIGBUS.
     return descriptor
 
 

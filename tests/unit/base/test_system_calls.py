@@ -38,6 +38,13 @@ def test_a_private_file_can_be_read_by_its_path():
     assert not Path(path).exists()
 
 
+def test_a_memory_file_holds_data_and_has_no_name():
+    with open(system_calls.memory_file("totals"), "wb", buffering=0) as file:
+        file.write(b"sum")
+        assert os.pread(file.fileno(), 3, 0) == b"sum"
+        assert os.fstat(file.fileno()).st_nlink == 0
+
+
 def test_space_is_allocated(tmp_path):
     with (tmp_path / "ballast").open("wb") as file:
         system_calls.allocate(file.fileno(), 100_000)
