@@ -6,7 +6,12 @@ from contextlib import suppress
 from node.api.topics.groups import GroupRefused
 from node.base.rpc.errors import RequestRefused
 from quorumq.errors import QuorumqError
-from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of
+from tests.simulation.groups.harness import (
+    SimulatedMember,
+    coordinator_for,
+    coordinator_of,
+    shard_of,
+)
 from tests.simulation.whole.ledger import now
 
 _EXPIRY_S = 12
@@ -52,11 +57,16 @@ async def _commit(world, member):
     member.node_id = coordinator_of(world.cluster, member.group)
     if not member.node_id or not world.cluster.nodes[member.node_id].is_listening:
         return False
-    with world.tolerating(GroupRefused, RequestRefused, TimeoutError):
+    shard = shard_of(world.cluster, member.group)
+    try:
         async with asyncio.timeout(10):  # A node that crashes never answers.
             await member.commit(7)
-        return True
-    return False
+    except (GroupRefused, RequestRefused, TimeoutError) as error:
+        # `_place` changes the coordinator without any fault.
+        if world.has_faults or shard_of(world.cluster, member.group) == shard:
+            world.tolerate(error)
+        return False
+    return True
 
 
 async def _offsets(member):
