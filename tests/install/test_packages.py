@@ -32,10 +32,15 @@ def check(project: Project, environment: Environment) -> None:
 
 @pytest.fixture(scope="module")
 def old_wheels(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """Returns that release's wheels with those of its dependencies, whose versions it limits."""
     tree = releases.build(SEPARATE_WHEELS_RELEASE, tmp_path_factory).folder
     make = ("make", "--assume-old=setup", "wheels", f"PY={sys.executable}")
-    built_once(tmp_path_factory, "old-wheels", lambda _: run(*make, cwd=tree))
-    return [artifact(tree / "dist", project, ".whl") for project in (CLIENT, SERVER)]
+
+    def build(folder: Path) -> None:
+        run(*make, cwd=tree)
+        download(map(str, (tree / "dist").glob("*.whl")), folder)
+
+    return sorted(built_once(tmp_path_factory, "old-wheels", build).glob("*.whl"))
 
 
 @each_project
