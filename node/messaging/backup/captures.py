@@ -130,6 +130,8 @@ class Captures:
         capture.used_at = asyncio.get_running_loop().time()
         if capture.task is not None:
             await asyncio.wait([capture.task])
+        if capture.task is not None:  # It was cancelled, so the summary is incomplete.
+            capture.close()
         if capture.failure is not None:
             self.release(local, capture_id)
             raise capture.failure

@@ -12,6 +12,7 @@ from node.cli.backup.cut import ConsistentCut
 from node.cli.backup.errors import BackupDamaged
 from node.cli.backup.transfer import TransferProgress
 from node.cli.backup.verify import verify
+from node.messaging.backup.captures import Captures
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce, values
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, with_backups
@@ -207,3 +208,18 @@ async def test_restoring_a_topic_without_its_dead_letter_target_warns(scene):
     (warning,) = await scene.restore(scene.client, {"orders": "two"})
     assert "lacks the dead-letter target default/dead of subscription work" in warning
     assert await scene.restore(scene.client, {"orders": "three", "dead": "dead"}) == []
+
+
+@with_backups
+async def test_a_capture_that_a_stopping_node_cancels_is_taken_again(scene, *, monkeypatch):
+    async def cancel_once(*_arguments):
+        patch.undo()
+        raise asyncio.CancelledError
+
+    # The topic stays empty, because a request for records would notice the loss.
+    await scene.client.admin.create_topic("orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(Captures, "_list_pieces", cancel_once)
+        await scene.create()
+    assert scene.backup.topics[0].partitions[0].state
+    await check(scene, scene.backup)
