@@ -1,5 +1,6 @@
 """Grows a cluster of one node to three during the traffic, which replicates every topic."""
 
+from node.store.metadata.read_only import read_only_refusal
 from tests.simulation.whole.environment import WholeNode
 
 
@@ -22,6 +23,7 @@ async def operate(world, random):
         groups = [
             catalog.group(n)
             for topic in catalog.topics(with_internal=True)
+            if read_only_refusal(catalog, topic.number) is None  # A copy waits for its promotion.
             for n in topic.group_ids
         ]
         return all(len(group.observed.voters) == 3 for group in groups)
