@@ -1,7 +1,6 @@
 """Checks that a promotion neither leaves its source read-only in vain nor repeats a dead letter."""
 
 import asyncio
-from contextlib import contextmanager
 
 import pytest
 
@@ -12,16 +11,14 @@ from node.store.replica import codec
 from quorumq.errors import QuorumqError
 from quorumq.v1 import mirrors_pb2 as pb
 from tests.simulation.mirrors.harness import NAME, two_sites
-from tests.simulation.mirrors.test_dependencies import leader
-from tests.simulation.mirrors.test_standby import create_queue, finish, refuse_all, send, values
-
-
-@contextmanager
-def stalled(site, topic, gate=refuse_all):
-    raft = leader(site, topic).raft
-    former, raft.gate = raft.gate, gate
-    yield
-    raft.gate = former
+from tests.simulation.mirrors.test_standby import (
+    create_queue,
+    finish,
+    refuse_all,
+    send,
+    stalled,
+    values,
+)
 
 
 def refuse_ends_of_transfers(data):

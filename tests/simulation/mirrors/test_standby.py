@@ -1,6 +1,7 @@
 """Checks that a standby has the records and the state of its source, and can take over."""
 
 import asyncio
+from contextlib import contextmanager
 
 import pytest
 
@@ -126,15 +127,10 @@ async def test_a_forced_promotion_tears_no_transaction_and_loses_no_dead_letter(
     working = asyncio.ensure_future(work())
     await standby.cluster.until(lambda: standby.machine("left").stable_offset > 3, "commits")
     await asyncio.sleep(source.cluster.random.uniform(0, 0.05))
-    for name in "right", "dead":
-        group_id = standby.catalog.topic_by_name(f"default/{name}").group_ids[0]
-        standby.cluster.leader(group_id).raft.gate = refuse_all
-    await working
-    standby.link.cut()
-    await asyncio.sleep(1)
-    for broker in standby.cluster.brokers():
-        for local in broker.replicas.all():
-            local.raft.gate = None if local.raft.gate is refuse_all else local.raft.gate
+    with stalled(standby, "right"), stalled(standby, "dead"):
+        await working
+        standby.link.cut()
+        await asyncio.sleep(1)
     await standby.promote(force=True)
     left = await standby.drain("left")
     assert left == await standby.drain("right")
@@ -144,6 +140,22 @@ async def test_a_forced_promotion_tears_no_transaction_and_loses_no_dead_letter(
 
 def refuse_all(_data):
     raise RaftRefused("the partition is slow")
+
+
+@contextmanager
+def stalled(site, topic, gate=refuse_all):
+    """Lets `gate` refuse the proposals of the topic's Raft group."""
+    raft = site.cluster.leader(site.catalog.topic_by_name(f"default/{topic}").group_ids[0]).raft
+    propose_mergeable = raft.propose_mergeable
+
+    def propose_through_gate(command, *arguments, **options):
+        gate(command.header)  # A shared queue's command otherwise passes only that queue's gate.
+        return propose_mergeable(command, *arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(raft, "gate", gate)
+        patch.setattr(raft, "propose_mergeable", propose_through_gate)
+        yield
 
 
 @pytest.mark.longer
