@@ -68,14 +68,19 @@ func outcomes(connection *rmq.AmqpConnection, name string) {
 }
 
 func requests(connection *rmq.AmqpConnection, name string) {
+	// The library registers a request only after its confirmation, and loses an earlier direct reply.
+	registered := make(chan struct{}, 1)
 	echo := func(_ context.Context, request *amqp.Message) (*amqp.Message, error) {
+		<-registered
 		return amqp.NewMessage(request.GetData()), nil
 	}
 	must(connection.NewResponder(ctx, rmq.ResponderOptions{RequestQueue: name, Handler: echo}))
 	for _, isDirect := range []bool{true, false} {
 		options := rmq.RequesterOptions{RequestQueueName: name, DirectReplyTo: isDirect}
 		requester := must(connection.NewRequester(ctx, &options))
-		reply := <-must(requester.Publish(ctx, requester.Message([]byte("ping"))))
+		replies := must(requester.Publish(ctx, requester.Message([]byte("ping"))))
+		registered <- struct{}{}
+		reply := <-replies
 		expect("ping", string(reply.GetData()))
 	}
 	fmt.Println("requests")
