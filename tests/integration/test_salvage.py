@@ -335,8 +335,11 @@ async def test_set_aside_data_that_blocks_a_rebuild_is_named_and_deleted():
             await cluster.restart(1, timeout_s=WITHIN_S)
 
             async def lacking():
+                if "catch-up waits: it needs" not in cluster.nodes[1].log_path.read_text():
+                    return "a catch-up that waits for space"
                 health = await quorumq(cluster, "cluster", "health")
-                return "" if str(disk / "set-aside-1") in health.out else health
+                is_named = str(disk / "set-aside-1") in health.err
+                return "" if is_named and "in sync, on node 1" in health.out else health
 
             await until_none(lacking)
             await until_none(lambda: refusal_to_delete(cluster))
