@@ -145,9 +145,9 @@ async def test_a_damaged_or_foreign_folder_is_left_unchanged(stopped: LocalClust
     assert checksums(stopped.base_dir) == before
 
 
-@pytest.mark.parametrize("checkpointing", tiered([(1, 2), (3,)]), ids=["by_checkpoint", "by_log"])
+@pytest.mark.parametrize("checkpointing", tiered([[1, 2], [3]]), ids=["by_checkpoint", "by_log"])
 async def test_three_nodes_agree_and_a_lagging_one_catches_up(
-    release: Releases, checkpointing: tuple[int, ...]
+    release: Releases, checkpointing: list[int]
 ) -> None:
     old = release("b8c6abc")
     cluster = LocalCluster(environment=old.environment, settings=SETTINGS)
