@@ -79,6 +79,7 @@ class PartitionLoss:
     repeats_deliveries: bool = False  # Its log had a gap, so acknowledgements may be lost.
     guessed_offsets: list[Range] = field(default_factory=list)
     has_guessed_outcomes: bool = False  # Records of aborted transactions may have reappeared.
+    may_lack_end: bool = False  # Entries may have followed the last surviving one.
     open_transactions: int = 0
 
 
@@ -159,7 +160,10 @@ def salvage_partition(
     _remove_lost_records(stored, machine, index, loss)
     if machine.mirror.role == Role.COPY and (loss.repeats_deliveries or loss.lost_offsets):
         machine.mirror.lineage = SALVAGED_LINEAGE
-    loss.open_transactions = len(machine.transactions.open) if loss.repeats_deliveries else 0
+    if isinstance(stored, StoredReplica):  # A shared group reports this for all its instances.
+        loss.may_lack_end = not 0 < stored.recorded_last_index <= machine.applied_index
+    if loss.repeats_deliveries or loss.may_lack_end:
+        loss.open_transactions = len(machine.transactions.open)
     if not machine.applied_index:
         loss.is_empty = True
         loss.lost_entries = 1

@@ -370,6 +370,8 @@ def _describe_instance(loss: PartitionLoss, *, lacks_state: bool) -> Iterator[st
 def _describe(loss: PartitionLoss) -> Iterator[str]:
     if loss.is_empty:
         yield "nothing is left of it, and its offsets begin at 0 again"
+    elif loss.may_lack_end:
+        yield "the end of its log may be lost, so it may lack its latest changes"
     if ranges := loss.lost_offsets:
         count = sum(end - first for first, end in ranges)
         yield f"{count:,} records are lost, at the offsets {_shown(ranges)}"
