@@ -192,13 +192,15 @@ class Founding:
                 await self._store_membership(found)
                 self.membership = found
                 break
-            silent_s = asyncio.get_running_loop().time() - self._answered_at
             is_alone = len(self._peers) == 1 and not self._claimants and rounds >= self._rounds_min
-            if is_alone or silent_s >= _STRANDED_AFTER_S:
+            if is_alone or self._is_controller_silent():
                 self.is_stranded.set()
             rounds += 1
             await asyncio.sleep(_PAUSE_S)
         return self.membership
+
+    def _is_controller_silent(self) -> bool:
+        return asyncio.get_running_loop().time() - self._answered_at >= _STRANDED_AFTER_S
 
     async def _poll_peers(self, *, has_waited: bool, warn: bool) -> Membership | None:
         empty: list[c.Announcement] = [self._me]
@@ -246,6 +248,8 @@ class Founding:
                 del self._claimants[endpoint]  # its data was deleted too
             except PeerError as error:
                 problems.append(f"the member at {endpoint}: {error}")
+                if self._is_controller_silent():  # Each further claimant could take a timeout.
+                    self.is_stranded.set()
         return None
 
     async def _greet(self, endpoint: str) -> pb.GreetResponse:
