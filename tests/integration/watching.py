@@ -25,7 +25,7 @@ async def until_none(
 
 
 async def in_sync(client: Client, topic: str) -> None:
-    """Until all replicas that the topic should have lack nothing."""
+    """Waits until all replicas that the topic should have are voters and lack nothing."""
 
     async def lacking() -> list[str]:
         told = await client.admin.describe_topic(topic)
@@ -35,6 +35,7 @@ async def in_sync(client: Client, topic: str) -> None:
             for partition in told.partitions
             if len(partition.replicas) != wanted
             or not all(replica.in_sync for replica in partition.replicas)
+            or any(one.role != admin_pb2.REPLICA_ROLE_VOTER for one in partition.replicas)
         ]
 
     await until_none(lacking)
