@@ -41,6 +41,7 @@ _OUT_MESSAGES_MAX = 1_000  # other buffered messages
 _MERGED_MAX = 64
 _MERGED_BYTES_MAX = 512
 _REVIEW_COST = 5  # This limits a turn of the event loop to 100 heartbeats.
+_SHUTTING_DOWN = "the node is shutting down: consume through another one"
 
 
 class SessionRequest(NamedTuple):
@@ -206,8 +207,7 @@ class ConsumerStream:
     async def follow_draining(self) -> None:
         await self.draining.wait()
         self.send(go_away=wire.GoAway(grace_ms=0))
-        text = "the node is shutting down: consume through another one"
-        self.refuse(RequestRefused("NODE_DRAINING", text))
+        self.refuse(RequestRefused("NODE_DRAINING", _SHUTTING_DOWN))
 
     @contextmanager
     def sending_heartbeats(self) -> Iterator[None]:
@@ -289,6 +289,8 @@ class ConsumerSession(ABC):
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
+        if self._stream.draining.is_set():  # An Opened would reset the consumer's backoff.
+            raise RequestRefused("NODE_DRAINING", _SHUTTING_DOWN)
         opened = pb.Opened(
             session_id=self._consumer.session_id,
             topic_id=self._topic.topic_id,
