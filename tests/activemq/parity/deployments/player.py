@@ -34,6 +34,7 @@ class _Consumer:
     step: s.Subscribe
     clients: list  # ActiveMQ's, then quorumq's
     returned: set[str] = field(default_factory=set)  # the bodies that it has given back
+    has_browsed: bool = False
 
 
 class Player:
@@ -175,6 +176,9 @@ class Player:
         reader = consumer.step
         if reader.protocol == s.OPENWIRE and reader.prefetch and step.outcome != "acknowledge":
             return  # The client then miscounts its window, which each broker bounds in its own way.
+        is_recovery = step.outcome == "undo" and reader.mode != "transacted"
+        if is_recovery and reader.protocol == s.QPID and consumer.has_browsed:
+            return  # Qpid JMS 2.9 may then remove the browser from a map while iterating over it.
         bodies = sorted(consumer.clients[0].held())
         if step.is_partial and reader.mode == "individual":
             bodies = bodies[::2]
@@ -187,6 +191,7 @@ class Player:
 
     def _browse_settled(self, consumer: _Consumer, settled: list[str]) -> None:
         """A session sees the effects of its own calls at once, so quorumq goes first, and once."""
+        consumer.has_browsed = True
         address = self._named(consumer.step.address)
         ours, theirs = (
             [body for body in _bodies(client.browse(address, "")) if body in settled]
