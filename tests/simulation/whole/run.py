@@ -4,6 +4,7 @@ import asyncio
 import traceback
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import cache
 from random import Random
 
 from cluster.interfaces import StorageError
@@ -63,11 +64,17 @@ def run_seed(seed, focus="", mutant=None):
     return report
 
 
+@cache
+def ordinary_report(seed):
+    """Runs a seed once for all the searches that need it."""
+    return run_seed(seed)
+
+
 def first_detection(mutant, seeds):
     """Returns the report of the first seed that detects the bug and passes without it, or None."""
     for seed in pairs.with_operator(seeds):
         report = run_seed(seed, mutant=mutant)
-        if mutant.rule in dict(report.violations) and not run_seed(seed).violations:
+        if mutant.rule in dict(report.violations) and not ordinary_report(seed).violations:
             return report
     return None
 

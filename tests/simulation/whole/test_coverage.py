@@ -11,7 +11,7 @@ from tests.simulation.whole import admin_calls, features, pairs
 from tests.simulation.whole.layout import QueuePlan, RoutePlan
 from tests.simulation.whole.ledger import SentMessage, WholeLedger
 from tests.simulation.whole.mutants import MUTANTS
-from tests.simulation.whole.run import first_detection, run_seed
+from tests.simulation.whole.run import first_detection, ordinary_report
 from tests.simulation.whole.world import World
 
 
@@ -23,7 +23,7 @@ def test_every_mutating_rpc_is_played_or_listed_with_a_reason():
 def test_seeds_call_every_rpc_that_is_listed_as_played():
     missing = set(admin_calls.PLAYED)
     for seed in pairs.with_operator(range(200)):
-        missing -= admin_calls.called(run_seed(seed).facts)
+        missing -= admin_calls.called(ordinary_report(seed).facts)
         if not missing:
             break
     assert not missing
