@@ -78,6 +78,7 @@ async def outcome(api, path, body):
     return found
 
 
+@pytest.mark.timeout(600)  # This includes installing and starting RabbitMQ.
 async def test_queues_get_the_same_policies(tmp_path):
     ports = free_ports(4)
     async with rabbitmq(tmp_path, ports), LocalCluster(1, http=True) as cluster:
