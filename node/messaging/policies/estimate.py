@@ -192,6 +192,7 @@ class Estimate:
         self.ask(topic, planned, request)
 
     def add_exclusive_queue(self, subject: Subject, info: QueueInfo) -> None:
+        self._warn_of_skipped(type_warnings(self._changed, subject))
         former = self._former.matching(subject)
         matched = self._policies.matching(subject)
         if former == matched:
