@@ -14,7 +14,7 @@ from kafka import TopicPartition as PythonPartition
 from node.store.metadata.coordinator_placement import COORDINATORS, group_among
 from node.store.metadata.topics.model import GROUPS_TOPIC
 from node.store.metadata.topics.names import escape
-from tests.kafka.confluent import numbers, receive, result, values
+from tests.kafka.confluent import numbers, receive, values
 from tests.kafka.waiting import PATIENCE_S, until
 from tests.kafka.wire import WireConnection
 
@@ -32,18 +32,19 @@ def consumer(kafka, name):
 
 
 @pytest.fixture
-def move_coordinator(cluster, client, kafka, name):
+def move_coordinator(cluster, client, name):
     """The old coordinator keeps running, so clients notice the move only by its responses."""
 
+    def error_of(node_id):
+        with WireConnection(cluster.nodes[node_id].kafka_endpoint) as connection:
+            return connection.call("OffsetFetch", 7, group_id=name, topics=[]).error_code
+
     async def move() -> None:
-        old = result(kafka.admin.describe_consumer_groups([name])).coordinator.id
+        # librdkafka's admin client would fail if the cluster moved the coordinator meanwhile.
+        old, *_ = until(lambda: [node_id for node_id in cluster.nodes if not error_of(node_id)])
         shard = group_among(tuple(range(COORDINATORS)), escape(name))
         await client.admin.transfer_leader(GROUPS_TOPIC, shard, to_node_id=old % 3 + 1)
-        with WireConnection(cluster.nodes[old].kafka_endpoint) as connection:
-            until(
-                lambda: connection.call("OffsetFetch", 7, group_id=name, topics=[]).error_code,
-                lambda code: code == NOT_COORDINATOR,
-            )
+        until(lambda: error_of(old) == NOT_COORDINATOR)
 
     return move
 
