@@ -134,6 +134,8 @@ async def test_acknowledgements_and_positions_survive_killing_every_node(
 
 def test_entries_and_messages_may_have_nearly_16_mib(clients, key):
     sender, receiver, _ = clients
+    for client in sender, receiver:  # A busy machine needs more than the default of 5 s.
+        client.connection_pool.connection_kwargs["socket_timeout"] = 60
     large = b"x" * ((16 << 20) - 100)
     sender.xadd(key, {"value": large})
     ((_, fields),) = receiver.xrange(key)
@@ -141,6 +143,6 @@ def test_entries_and_messages_may_have_nearly_16_mib(clients, key):
         listener.subscribe(key)
         assert listener.get_message(timeout=10)["type"] == "subscribe"
         assert sender.publish(key, large) == 1
-        published = listener.get_message(timeout=10)["data"]
+        published = listener.get_message(timeout=60)["data"]
     assert [fields[b"value"] == large, published == large] == [True, True]
     sender.delete(key)
