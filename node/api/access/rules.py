@@ -140,10 +140,13 @@ def _denial_cause(context: RequestContext, permission: Permission) -> str:
     A deny entry on a topic also covers the queues to which its messages are routed.
     `without_routes` decides as if it did not.
     """
-    if not context.is_denied(permission):
-        return ""
     authorizer = context.authorizer
-    if authorizer is not None and authorizer.denies_routed(context.principal, permission):
+    if authorizer is None or not context.is_denied(permission):
+        return ""
+    # Which entries apply can depend on whether a name exists. Only a grant entitles to know that.
+    if not authorizer.without_denies.allows(context.principal, permission):
+        return ""
+    if authorizer.denies_routed(context.principal, permission):
         if authorizer.without_routes.allows(context.principal, permission):
             return (
                 ", because of a deny entry on messages that are or were routed to it"

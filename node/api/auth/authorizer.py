@@ -120,6 +120,11 @@ class Authorizer:
         """An authorizer that ignores routes, for explaining a denial. It must not admit calls."""
         return _WithoutRoutes(self._catalog, self._applies)
 
+    @cached_property
+    def without_denies(self) -> Authorizer:
+        """An authorizer with only the grants, for explaining a denial. It must not admit calls."""
+        return Authorizer(self._catalog, lambda row: not row.rule.is_deny)
+
     def _reads_by_name(self, principal: Principal, topic: str) -> bool:
         """Returns whether an entry grants reading on the topic's exact name. With such an entry an
         administrator exempts one destination of a denied source."""

@@ -247,3 +247,16 @@ async def test_no_route_leads_to_a_denied_queue(s, *, monkeypatch):
     monkeypatch.setattr(deny_rules, "FORWARDING_BINDINGS_MAX", 1)
     with refused("PERMISSION_DENIED"):
         await declare("further", dead_letter_exchange="own")
+
+
+@pytest.mark.parametrize("denied", ["create", "describe"])
+@secured
+async def test_a_refusal_without_a_grant_does_not_reveal_whether_a_queue_exists(s, *, denied):
+    ada = await s.user("ada", f"deny {denied} default/j*")
+    declare = partial(s.manage.queues.declare_queue, queues.DeclareQueueRequest(name="jobs"))
+    with refused("PERMISSION_DENIED") as missing:
+        await declare(ada())
+    await declare(root())
+    with refused("PERMISSION_DENIED") as existing:
+        await declare(ada())
+    assert str(existing.value) == str(missing.value)
