@@ -25,6 +25,7 @@ KAFKA = "confluent-kafka"
 T = TypeVar("T")
 _PATIENCE_S = 60.0
 _AGAIN_S = 0.2
+_READS_AT_ONCE = 5  # They share this process's core, and each has a time limit.
 
 
 @dataclass(frozen=True)
@@ -201,8 +202,13 @@ class Workload(ABC):
         """
         if ends is None:
             ends = await self.end_offsets(topic)
-        replicas = await self.replicas_of(topic)
-        await together(*(self._read_replica(topic, *replica, ends) for replica in replicas))
+        unread = iter(await self.replicas_of(topic))
+
+        async def read() -> None:
+            for replica in unread:
+                await self._read_replica(topic, *replica, ends)
+
+        await together(*(read() for _ in range(_READS_AT_ONCE)))
 
     async def replicas_of(self, topic: str) -> list[tuple[int, int, int]]:
         """Returns the partition, the node id and the worker of each replica."""
