@@ -203,6 +203,7 @@ async def test_an_instance_that_has_begun_again_keeps_no_former_batch(cluster, *
 class Encrypted(ProtocolCluster):
     node_type = WholeNode
     first_encrypted_run = 1
+    small_disks = None
     violations = ()  # A key with a user's text fails on this.
 
 
