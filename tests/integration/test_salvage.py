@@ -248,6 +248,7 @@ def cut_wal(node, byte_count):
 @pytest.mark.parametrize(
     ("damaged", "workers"), tiered([((1, 2, 3), 1), ((1, 3), 1), ((1, 2, 3), 2)], quick=0, longer=1)
 )
+@pytest.mark.timeout(300)
 async def test_a_power_failure_costs_only_the_last_writes(damaged, workers):
     random = Random(1)
     async with LocalCluster(settings=SOON_DEAD | {"workers": workers}) as cluster:
@@ -272,7 +273,8 @@ async def test_a_power_failure_costs_only_the_last_writes(damaged, workers):
             )
             return "" if ended.out.count("has salvaged its data") == len(damaged) else ended
 
-        await until_none(lacking)
+        # Each node starts three times, and tries for up to 30 s to rejoin through the others.
+        await until_none(lacking, within_s=100)
         preview = await quorumq(cluster, "cluster", "recover", "--all", "--dry-run")
         assert "of the latest writes are lost" in preview.out
         assert "default/archive 0: any records from offset 40 on" in preview.out
