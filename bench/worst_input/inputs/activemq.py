@@ -116,10 +116,11 @@ async def composite_of_wildcards(node: ProbedNode) -> str:
     await _composite(node, "part", {}, b"")
     stream = await _stomp(node)
     for attempt in range(20):
-        patterns = (f"/queue/{'*.' * 240}{attempt}-{n}" for n in range(100))
-        stream[1].write(_frame("SEND", {"destination": ",".join(patterns)}))
+        patterns = (f"/queue/{'*.' * 240}{attempt}-{n}" for n in range(99))
+        members = (*patterns, "/queue/matched")  # A message for no queue would be refused.
+        stream[1].write(_frame("SEND", {"destination": ",".join(members)}))
     await _call(stream, "DISCONNECT", {})
-    return "stored nowhere"
+    return await _received(node, "matched", 20)
 
 
 async def transaction_of_many_messages(node: ProbedNode) -> str:
@@ -335,9 +336,9 @@ async def openwire_most_properties(node: ProbedNode) -> str:
 async def openwire_compressed_bodies(node: ProbedNode) -> str:
     content = _LARGE.to_bytes(4) + zlib.compress(bytes(_LARGE))
     await asyncio.gather(
-        *(_sent(node, "nowhere.*", _BYTES, content, is_compressed=True) for _ in range(60))
+        *(_sent(node, "compressed", _BYTES, content, is_compressed=True) for _ in range(60))
     )
-    return "stored nowhere"
+    return "stored"
 
 
 async def openwire_options_before_login(node: ProbedNode) -> str:
