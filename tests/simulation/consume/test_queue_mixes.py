@@ -57,7 +57,7 @@ def test_the_liveness_check_detects_a_defect(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("owner", "name", "excess"),
-    [(TtlReview, "_expiries", "outlived the TTL"), (LengthLimit, "evict", "its length")],
+    [(TtlReview, "_move_whole", "outlived the TTL"), (LengthLimit, "evict", "its length")],
 )
 def test_the_policy_check_detects_a_defect(
     monkeypatch: pytest.MonkeyPatch, owner: type, name: str, excess: str

@@ -54,6 +54,7 @@ class _Run:
         self._mix = mix
         self._random = random
         self._reached = reached
+        self._has_dead_letter_topic = False
         self._settings = mix.draw_settings(random)
         self._groups = tuple(group_of(cluster, n) for n in range(mix.partitions))
         self._jobs: list[list[Job]] = [[] for _ in self._groups]
@@ -70,8 +71,7 @@ class _Run:
                 tasks.start(worker.run(), name="worker")
             await self._reach_limit()
             self._restrict_workers(self._mix.features)
-            # Dead letters have piled up until now.
-            await cluster.create_topic("default/dead", partitions=1)
+            await self._accept_dead_letters()
             for _ in range(_ROUNDS):
                 for count in random.choices([1, 1, 3, 10], k=2):
                     await self._produce(random.randrange(self._mix.partitions), count)
@@ -102,13 +102,21 @@ class _Run:
             worker.features = features
 
     async def _reach_limit(self) -> None:
-        for _ in range(30):
+        for count in [20] * 15 + [100] * 15:  # Fast workers need the larger batches.
             await asyncio.sleep(2.0)
             if self._reached.issuperset(self._mix.limits[:1]):
                 return
+            if "dead_letters" in self._reached:  # A paused queue may reach no further limit.
+                await self._accept_dead_letters()
             self._restrict_workers(LIMITS[self._mix.limits[0]].needs)
-            await self._produce(self._random.randrange(self._mix.partitions), 20)
+            await self._produce(self._random.randrange(self._mix.partitions), count)
         raise AssertionError(f"the limit on {self._mix.limits[0]} was not reached")
+
+    async def _accept_dead_letters(self) -> None:
+        """Creates their topic. Until then they pile up."""
+        if not self._has_dead_letter_topic:
+            self._has_dead_letter_topic = True
+            await self._cluster.create_topic("default/dead", partitions=1)
 
     async def _produce(self, partition: int, count: int) -> None:
         mix, now_ms = self._mix, self._cluster.clock.wall_ms()
