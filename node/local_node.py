@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
@@ -30,6 +31,7 @@ _LAST_LINES = 12
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 PORT_SHARE_VARIABLE = "QUORUMQ_TEST_PORT_SHARE"
 _LOWEST_PORT = 10_000
+_recent_ports: deque[int] = deque(maxlen=64)  # The callers that got these may not have bound them.
 
 
 class NodeEnded(Exception):
@@ -61,7 +63,9 @@ def free_ports(count: int, *, span: int = 1) -> list[int]:
     for _ in range(100 * count):
         port = source.choice(candidates[: len(candidates) - span + 1])
         is_apart = all(abs(port - other) >= span for other in ports)
-        if is_apart and all(map(is_free, range(port, port + span))):
+        wanted = range(port, port + span)
+        if is_apart and all(one not in _recent_ports and is_free(one) for one in wanted):
+            _recent_ports.extend(wanted)
             ports.append(port)
             if len(ports) == count:
                 return ports

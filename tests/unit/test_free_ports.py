@@ -11,3 +11,8 @@ def test_shares_do_not_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(PORT_SHARE_VARIABLE, f"{index}/3")
         ports += sorted(free_ports(20))
     assert ports == sorted(set(ports))
+
+
+def test_successive_calls_return_different_ports(monkeypatch):
+    monkeypatch.setenv(PORT_SHARE_VARIABLE, "0/100")
+    assert len({free_ports(1)[0] for _ in range(60)}) == 60
