@@ -59,6 +59,17 @@ async def test_the_fixtures_serve_with_tls_and_encryption():
         await cluster.close()
 
 
+async def test_the_production_check_fails_despite_a_memory_limit():
+    cluster = Cluster({"nodes": 1, "settings": {"memory_limit": "1GiB"}})
+    try:
+        servers = f"--server={cluster.servers}"
+        result = python("-m", "node", "cluster", "health", "--production", servers)
+    finally:
+        await cluster.close()
+    assert result.returncode == 1
+    assert "node 1 cannot measure its memory" in result.stderr
+
+
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 async def test_the_demo_passes():

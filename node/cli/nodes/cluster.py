@@ -186,6 +186,8 @@ def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
         warnings += [f"{name}: {shown(problem)}" for problem in node.exposure.problems]
         if not node.memory_limit_bytes:
             warnings.append(f"{name} has no memory limit; set memory_limit")
+        elif not node.memory_used_bytes:
+            warnings.append(f"{name} cannot measure its memory; memory_limit needs Linux and /proc")
     return warnings
 
 
