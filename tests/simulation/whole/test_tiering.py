@@ -10,8 +10,6 @@ from tests.tiers import tiered
 
 pytestmark = pytest.mark.longer
 
-_CHEAP_SEED = 6  # It has one node.
-
 
 @pytest.mark.parametrize("seed", tiered(range(40)))
 def test_offloaded_records_survive_and_unused_objects_go(seed):
@@ -64,4 +62,5 @@ def delete_nothing(patch):
 )
 def test_a_planted_bug_is_detected(monkeypatch, plant, rule):
     plant(monkeypatch)
-    assert f"tiering: {rule}" in dict(run_seed(_CHEAP_SEED, "tiering").violations)
+    reports = (run_seed(seed, "tiering") for seed in range(8))  # Not every seed frees an object.
+    assert any(f"tiering: {rule}" in dict(report.violations) for report in reports)
