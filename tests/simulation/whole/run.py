@@ -182,6 +182,10 @@ async def _traffic(world, focus):
         elif world.has_faults:
             await cluster.faults.storm(traffic_s - 0.7)
             await cluster.faults.calm()
+    # A salvaged node restarts by itself, which would break the connections of the final checks.
+    await cluster.until(
+        lambda: not any(one.cluster.is_salvaged for one in cluster.brokers()), "end of a salvage"
+    )
 
 
 async def _take_turns(world, role, place):
