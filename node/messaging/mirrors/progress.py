@@ -19,6 +19,7 @@ from node.v1 import mirror_feed_pb2 as own
 from quorumq.v1 import mirrors_pb2 as pb
 
 LISTED_MAX = 100
+CLOCK_SKEW_MS = 10_000  # A stored time that is further ahead dates from before a clock correction.
 _PROGRESS = peer_method("mirror.progress", own.ProgressRequest, own.ProgressResponse)
 _ASK_TIMEOUT_S = 2.0
 _QUIET_MS = 3_000  # A shorter silence of the source is normal, and is not shown as lag.
@@ -93,11 +94,12 @@ class ProgressBoard:
         parts = self._parts.get(mirror, {})
         now_ms = self._context.now_ms()
         of_revision = [part for part, part_revision in parts.items() if part_revision == revision]
+        copy_times = (p.copied_at_ms for p in parts if p.copied_at_ms <= now_ms + CLOCK_SKEW_MS)
         response = own.ProgressResponse(
             group_ids=(part.group_id for part in parts if part.group_id),
             final_group_ids=(part.group_id for part in of_revision if part.is_final),
             current_group_ids=(part.group_id for part in of_revision if part.is_current),
-            copied_at_ms=max((part.copied_at_ms for part in parts), default=0),
+            copied_at_ms=max(copy_times, default=0),
             complete_until_ms=min((p.complete_until_ms(now_ms) for p in parts), default=now_ms),
         )
         status = response.mirror

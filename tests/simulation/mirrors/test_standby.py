@@ -269,3 +269,25 @@ async def test_a_copy_has_a_replication_factor_of_its_own(source, standby):
     assert (
         await refusal(standby.client.admin.alter_topic("jobs", retention_ms=60_000)) == "READ_ONLY"
     )
+
+
+@PLACEMENTS
+@two_sites(nodes=(1, 1))
+async def test_a_copy_stays_complete_when_the_clock_is_set_back(source, standby, *, placement):
+    node = standby.cluster.nodes[1]
+
+    async def restart_with_clock_moved(by_ms):
+        await node.stop()
+        node.clock.wall_offset_ms += by_ms
+        node.start()
+
+    await create_queue(source, "jobs", placement)
+    await send(source, "jobs", range(160))
+    await restart_with_clock_moved(86_400_000)
+    await standby.mirror()
+    await standby.caught_up()
+    await restart_with_clock_moved(-86_400_000)
+    await standby.caught_up()
+    report = (await standby.promote(force=True)).promotion
+    assert 0 < report.complete_until_ms <= node.clock.wall_ms()
+    assert len(await standby.drain("jobs")) == 160

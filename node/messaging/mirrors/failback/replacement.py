@@ -24,6 +24,7 @@ from node.base.rpc.fan_out import ask_each, for_each
 from node.base.work.steps import slices
 from node.messaging.mirrors.failback.extents import Extents
 from node.messaging.mirrors.feed.catalog import KEYS_MAX, SelectedRows, checked_selection
+from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.run import MirrorRun
 from node.messaging.mirrors.standby.link import SourceLink
 from node.store.metadata import kinds
@@ -42,7 +43,6 @@ from quorumq.v1 import mirrors_pb2 as api
 
 _TOPICS_PER_COMMAND = 64
 _AT_ONCE = 32
-_CLOCK_SKEW_MS = 10_000
 _GONE = "TOPIC_NOT_FOUND", "TOPIC_REPLACED", "PARTITION_NOT_FOUND"
 _NOT_COPYING = api.MIRROR_STATE_PROMOTED, api.MIRROR_STATE_OUTGOING, api.MIRROR_STATE_HANDED_OVER
 
@@ -250,7 +250,7 @@ def _is_newer_than_mirror(run: MirrorRun, row: object) -> bool:
     count, because it was created before the clock was set back."""
     now_ms = run.context.now_ms()
     created_at_ms: int = getattr(row, "created_at_ms", 0)
-    return (run.row.created_at_ms or now_ms) < created_at_ms <= now_ms + _CLOCK_SKEW_MS
+    return (run.row.created_at_ms or now_ms) < created_at_ms <= now_ms + CLOCK_SKEW_MS
 
 
 def _pages(catalog: TopicCatalog, *, with_shared: bool) -> Iterator[list[Any]]:
