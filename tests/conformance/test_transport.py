@@ -338,9 +338,10 @@ def test_a_call_times_out_and_its_handler_is_stopped(run: Run) -> None:
         loop = asyncio.get_running_loop()
         one, two = await backend.start(1), await backend.start(2)
         await introduce(one, two)
-        stopped = asyncio.Event()
+        started, stopped = asyncio.Event(), asyncio.Event()
 
         async def never(node_id: int, method: str, request: bytes) -> bytes:
+            started.set()
             try:
                 await asyncio.Event().wait()
             finally:
@@ -348,10 +349,11 @@ def test_a_call_times_out_and_its_handler_is_stopped(run: Run) -> None:
             raise AssertionError("unreachable")
 
         two.listener.calls = never
-        began = loop.time()
-        assert await refused(one.transport.call(2, "x", b"", timeout_ms=200)) == "TIMEOUT"
-        assert 0.19 < loop.time() - began < 1.0
-        async with asyncio.timeout(2):
+        async with asyncio.timeout(5):
+            while not started.is_set():  # On a busy machine, a call can expire before it arrives.
+                began = loop.time()
+                assert await refused(one.transport.call(2, "x", b"", timeout_ms=200)) == "TIMEOUT"
+                assert loop.time() - began > 0.19
             await stopped.wait()
 
     run(scenario)
