@@ -80,3 +80,10 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     # Freeing a simulated cluster is cheapest right after its test, while it is in the CPU's cache.
     gc.set_threshold(2_000, 10, 50)
+
+
+def pytest_sessionfinish() -> None:
+    """Saves the data of `make coverage`, because xdist kills a worker that takes 10 s to exit."""
+    coverage = sys.modules.get("coverage")
+    if coverage and (measurement := coverage.Coverage.current()):
+        measurement.save()
