@@ -353,7 +353,8 @@ def test_a_call_times_out_and_its_handler_is_stopped(run: Run) -> None:
             while not started.is_set():  # On a busy machine, a call can expire before it arrives.
                 began = loop.time()
                 assert await refused(one.transport.call(2, "x", b"", timeout_ms=200)) == "TIMEOUT"
-                assert loop.time() - began > 0.19
+                assert 0.19 < loop.time() - began < 1.0
+        async with asyncio.timeout(2):
             await stopped.wait()
 
     run(scenario)
