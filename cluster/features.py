@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 27
+MACHINE_VERSION: Final = 28
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2

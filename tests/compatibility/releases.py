@@ -32,6 +32,7 @@ COMMITS = {
     "e3a3ca73": "e3a3ca73b0b5a20ea28ba935a393dbd3f9182f10",  # It has the formats of 0.4.0.
     "2d91155b": "2d91155b5f0c46818c0512750cd492e7e3264a79",
     "caa75d83": "caa75d836c675afeb7ea058abdb9c2c2ddeabedc",
+    "48456098": "48456098c054931de568c932c04668711d162fb2",
 }
 _TIMEOUT_S = 200
 _LOCATE_PACKAGES = (

@@ -16,7 +16,17 @@ from tests.integration.test_encryption_keys import until_encrypted
 
 @pytest.mark.parametrize(
     "commit",
-    ["3060666", "5c4ed57", "a23290fc", "df9194ee", "5d78f39d", "e3a3ca73", "2d91155b", "caa75d83"],
+    [
+        "3060666",
+        "5c4ed57",
+        "a23290fc",
+        "df9194ee",
+        "5d78f39d",
+        "e3a3ca73",
+        "2d91155b",
+        "caa75d83",
+        "48456098",
+    ],
 )
 async def test_the_folders_of_a_killed_cluster_open_whole(release: Releases, commit: str) -> None:
     old, settings = release(commit), SETTINGS | FREQUENT_CHECKPOINTS

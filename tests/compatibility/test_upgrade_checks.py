@@ -16,6 +16,7 @@ from tests.compatibility import (
     upgrade_checks_22,
     upgrade_checks_24,
     upgrade_checks_26,
+    upgrade_checks_27,
 )
 from tests.compatibility.releases import Releases
 from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
@@ -33,6 +34,7 @@ LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"),
         ),
         pytest.param("2d91155b", 24, upgrade_checks_24, id="2d91155b"),
         pytest.param("caa75d83", 26, upgrade_checks_26, id="caa75d83"),
+        pytest.param("48456098", 27, upgrade_checks_27, id="48456098"),
     ],
 )
 async def test_data_and_behaviour_survive_the_upgrade(
