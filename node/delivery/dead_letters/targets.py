@@ -10,6 +10,7 @@ from typing import NamedTuple
 from node.base.rpc.errors import RequestRefused
 from node.partition.queues.update import LetterRoute
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.policies.queues import settings_with_policies
@@ -142,7 +143,8 @@ def lacks_target(catalog: TopicCatalog, source: Topic, settings: QueueSettings) 
     if exchange is None:
         name = settings.dead_letter_topic
         return bool(name) and catalog.topic_by_name(full_name(name)) is None
-    if exchange == DEFAULT_EXCHANGE:
+    # The due records of a holding queue go straight to the topic that it serves.
+    if exchange == DEFAULT_EXCHANGE or held_for(catalog, source.name) is not None:
         return False
     return catalog.exchange(namespace_of(source.name), exchange) is None
 

@@ -10,8 +10,10 @@ import pytest
 import quorumq
 from cluster import features
 from node.base.records.deaths import DEATHS_HEADER
+from node.cli.nodes.cluster import dead_letter_warnings
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
+from quorumq.v1.queues_pb2 import QueueConfig
 from tests.integration import backups
 from tests.simulation.destinations.harness import DLQ, fails, with_destinations
 from tests.simulation.destinations.test_destination_rights import with_users
@@ -66,6 +68,21 @@ async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_d
         assert await backups.values(client, "VirtualTopic.t") == [body.encode()]
         (node,) = (await client.admin.get_statistics()).nodes
         assert node.counters["length_limit_dropped_records"] == 0
+
+
+@pytest.mark.longer
+@with_destinations
+async def test_health_does_not_warn_of_the_exchange_of_a_holding_queue(cluster):
+    await cluster.jms().send("topic://t", "x", properties=SOON)
+    async with native(cluster) as client:
+        assert await dead_letter_warnings(client) == []
+        await asyncio.sleep(6)
+        assert await dead_letter_warnings(client) == []
+        config = QueueConfig(dead_letter_exchange="amq.delayed")
+        await client.routing.declare_queue("ordinary__delayed", config=config)
+        await asyncio.sleep(2)
+        (warning,) = await dead_letter_warnings(client)
+        assert "default/ordinary__delayed does not exist" in warning
 
 
 @with_destinations
