@@ -795,6 +795,7 @@ class Services:
             self.mqtt.retained.close()
             await self._tasks.cancel_and_wait()
             self._audit.close()
+        await self._barrier.stop(within_s=grace_s / 2)
 
 
 def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:

@@ -3,14 +3,16 @@
 A node routes only while it has a lease from the controller's leader. To get one, it must catch up
 with everything that was committed before it asked. A change is acknowledged when every holder of
 a lease has either applied it or lost the lease. A lease outlasts an election, so publishing
-continues meanwhile, and a dead node delays changes only until its lease ends.
+continues meanwhile, and a dead node delays changes only until its lease ends. A node that stops
+on purpose returns its lease, and delays nothing.
 
 Publishers call `is_current` or `catch_up` before they route. A request that changes the topology
 calls `spread` before it answers.
 
-Three calls between nodes implement this:
+Four calls between nodes implement this:
 
     _LEASE          A node asks the leader for a lease, and learns which catalog version it needs.
+    _RETURN         A stopping node tells the leader that it routes no more.
     _SPREAD         The node that has made a change asks the leader to wait for all holders.
     _AWAIT_VERSION  The leader asks a holder to answer once it has applied a catalog version.
 
@@ -34,11 +36,11 @@ from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, p
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.base.background.rounds import SharedRounds
-from node.base.background.timing import QUICK_RETRY_S, retry
+from node.base.background.timing import QUICK_RETRY_S, poll_until, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.v1.routing_pb2 import RoutingLeaseRequest, TopologyVersion
+from node.v1.routing_pb2 import RoutingLeaseRequest, RoutingLeaseReturn, TopologyVersion
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -53,6 +55,7 @@ IDLE_S = 300.0
 _ATTEMPT_TIMEOUT_S = 1.0
 
 _LEASE = peer_method("routing.lease", RoutingLeaseRequest, TopologyVersion)
+_RETURN = peer_method("routing.return", RoutingLeaseReturn, Empty)
 _SPREAD = peer_method("routing.spread", Empty, TopologyVersion)
 _AWAIT_VERSION = peer_method("routing.shows", TopologyVersion, Empty)
 
@@ -67,17 +70,21 @@ class TopologyBarrier:
         self.is_cut_off = False
         self._cluster = cluster
         self._now = asyncio.get_running_loop().time
+        self._started_at_ms = cluster.platform.clock.wall_ms()
+        self._has_stopped = False
         self._valid_until = -math.inf  # the end of this node's lease
         self._used_at = -math.inf  # the latest call of `is_current`
         self._is_wanted = asyncio.Event()  # The lease is renewed while this is set.
         self._renewed = asyncio.Event()
         self._spread_version = 0  # No node routes by an older catalog.
         self._spreads = SharedRounds(tasks, "spread", self._spread)
-        self._granted_at: dict[int, float] = {}  # by node
+        self._granted_at: dict[tuple[int, int], float] = {}  # by node and `started_at_ms`
+        self._returns: dict[int, RoutingLeaseReturn] = {}  # the latest of each node
         # Earlier leaders may have granted a lease to any node until this time.
         self._leader_changed_at = self._now()
         cluster.watch_leaders(self._leader_changed)
         cluster.calls.serve(_LEASE, self._grant)
+        cluster.calls.serve(_RETURN, self._take_back)
         cluster.calls.serve(_SPREAD, self._await_holders)
         cluster.calls.serve(_AWAIT_VERSION, self._await_version)
         tasks.start(self._renew(), name="routing lease")
@@ -88,10 +95,13 @@ class TopologyBarrier:
         return self._used_at < self._valid_until
 
     async def catch_up(self, deadline: Deadline) -> None:
-        """Returns when `is_current` is true. Raises RequestRefused NO_LEADER at the deadline."""
+        """Returns when `is_current` is true. Raises RequestRefused: NO_LEADER at the deadline, and
+        NODE_DRAINING after `stop`."""
         try:
             async with asyncio.timeout_at(deadline.at):
                 while not self.is_current():
+                    if self._has_stopped:
+                        raise RequestRefused("NODE_DRAINING", "the node is stopping")
                     self._is_wanted.set()
                     await self._renewed.wait()
         except TimeoutError:
@@ -122,6 +132,32 @@ class TopologyBarrier:
                 await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
         self._spread_version = max(self._spread_version, version)
 
+    async def stop(self, *, within_s: float) -> None:
+        """Gives up routing and tells the leader. The task that renews the lease must have ended."""
+        cluster = self._cluster
+        self._has_stopped = True
+        self._valid_until = -math.inf
+        self._renewed.set()
+        deadline = Deadline(within_s)
+        await poll_until(self._is_leader_settled, QUICK_RETRY_S, deadline)
+        leadership = cluster.leader_of(CONTROLLER_GROUP_ID)
+        if leadership is not None and deadline.left_s():
+            leader_id, term = leadership
+            request = RoutingLeaseReturn(
+                node_id=cluster.node_id, started_at_ms=self._started_at_ms, term=term
+            )
+            await cluster.calls.try_ask(leader_id, _RETURN, request, deadline.left_s())
+
+    def _is_leader_settled(self) -> bool:
+        """Returns False while this machine is about to hand the controller over, perhaps from
+        another worker. The next leader would not know of a return."""
+        cluster = self._cluster
+        machine_of = cluster.catalog.machine_of
+        here = machine_of(cluster.node_id)
+        elsewhere = [node_id for node_id in cluster.peers if machine_of(node_id) != here]
+        is_led_elsewhere = cluster.controller.leader_node in elsewhere
+        return is_led_elsewhere or not any(map(cluster.may_lead, elsewhere))
+
     async def _spread(self, versions: Sequence[int]) -> Sequence[int]:
         """Makes one request to the leader for all concurrent callers of `spread`."""
         if max(versions) > self._spread_version:
@@ -141,7 +177,9 @@ class TopologyBarrier:
 
     async def _take_lease(self) -> None:
         asked_at = self._now()
-        request = RoutingLeaseRequest(node_id=self._cluster.node_id)
+        request = RoutingLeaseRequest(
+            node_id=self._cluster.node_id, started_at_ms=self._started_at_ms
+        )
         committed = await self._ask_leader(_LEASE, request, _ATTEMPT_TIMEOUT_S)
         await self._await_version(committed)
         self._valid_until = asked_at + LEASE_S
@@ -170,8 +208,12 @@ class TopologyBarrier:
 
     async def _grant(self, request: RoutingLeaseRequest) -> TopologyVersion:
         # This comes first: a change then either waits for the lease, or is in its version.
-        self._granted_at[request.node_id] = self._now()
+        self._granted_at[request.node_id, request.started_at_ms] = self._now()
         return await self._committed_version()
+
+    async def _take_back(self, request: RoutingLeaseReturn) -> Empty:
+        self._returns[request.node_id] = request
+        return Empty()
 
     async def _await_holders(self, _request: Empty) -> TopologyVersion:
         """Waits until each holder of a lease has the committed catalog, or its lease has ended."""
@@ -186,22 +228,35 @@ class TopologyBarrier:
                 committed,
                 timeout_s=_ATTEMPT_TIMEOUT_S,
             )
-            with suppress(TimeoutError):
+
+            def has_lease(_error: PeerError) -> bool:
+                return node_id in self._lease_ends()
+
+            with suppress(TimeoutError, PeerError):
                 async with asyncio.timeout_at(ends_at[node_id]):
-                    await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
+                    await retry(ask, on=PeerError, when=has_lease, pause_s=QUICK_RETRY_S)
 
         await ask_all(list(ends_at), await_holder)
         return committed
 
     def _lease_ends(self) -> dict[int, float]:
         """Returns each other node that may hold a lease, with the time by which it has ended."""
-        now = self._now()
-        ends_at = {}
-        for node_id in (*self._granted_at, *self._cluster.peers):
-            granted_at = max(self._granted_at.get(node_id, -math.inf), self._leader_changed_at)
-            if node_id != self._cluster.node_id and granted_at + _GRANTED_LEASE_S > now:
-                ends_at[node_id] = granted_at + _GRANTED_LEASE_S
-        return ends_at
+        cluster = self._cluster
+        granted_at = {}
+        for node_id in cluster.peers:
+            returned = self._returns.get(node_id)
+            leadership = cluster.leader_of(CONTROLLER_GROUP_ID)
+            if returned is None or leadership != (cluster.node_id, returned.term):
+                granted_at[node_id] = self._leader_changed_at
+        for (node_id, started_at_ms), at in self._granted_at.items():
+            returned = self._returns.get(node_id)
+            if returned is None or returned.started_at_ms != started_at_ms:
+                granted_at[node_id] = max(at, granted_at.get(node_id, at))
+        return {
+            node_id: at + _GRANTED_LEASE_S
+            for node_id, at in granted_at.items()
+            if node_id != cluster.node_id and at + _GRANTED_LEASE_S > self._now()
+        }
 
     async def _committed_version(self) -> TopologyVersion:
         """Raises PeerError unless a majority confirms that this node leads the controller."""

@@ -5,6 +5,8 @@ from itertools import permutations
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.routing.barrier import LEASE_S
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
@@ -52,6 +54,44 @@ async def test_routing_continues_through_an_election(cluster):
     for _ in range(100):
         await asyncio.sleep(LEASE_S / 50)
         assert publishers[other].route("amq.direct", ("key",), list).is_routed
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+@with_api
+async def test_a_node_that_stops_delays_no_bind(cluster, *, is_leader):
+    leader, near, far, publishers = await routing_nodes(cluster)
+    stopped = leader if is_leader else far
+    barrier = api_of(cluster, stopped).routing.barrier
+    stopping = asyncio.create_task(cluster.nodes[stopped].stop())
+    for number in range(20):
+        began = now()
+        await RoutingCaller(cluster, near).bind("amq.direct", "q", str(number))
+        assert now() - began < 0.3
+        await asyncio.sleep(0.01)
+    assert stopping.done()
+    assert publishers[stopped].route("amq.direct", ("0",), list) is None
+    with pytest.raises(RequestRefused, match="stopping"):
+        await barrier.catch_up(Deadline(1))
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("changes_leader", [False, True])
+@with_api
+async def test_a_return_does_not_cover_the_lease_of_the_next_process(cluster, *, changes_leader):
+    leader, near, far, _ = await routing_nodes(cluster)
+    for node_id in (far, near) if changes_leader else (far,):
+        await cluster.nodes[node_id].stop()
+        cluster.nodes[node_id].start()
+        await asyncio.sleep(1)
+    publisher = await api_of(cluster, far).routing.open_publisher(ANYONE)
+    await publisher.resolve("amq.direct", ("",), list)
+    cluster.network.isolate(far, cluster.nodes)
+    if changes_leader:
+        await cluster.nodes[near].broker.cluster.transfer_leadership(
+            CONTROLLER_GROUP_ID, from_node=leader, to_node=near
+        )
+    await RoutingCaller(cluster, near).bind("amq.direct", "q", "key")
+    assert publisher.route("amq.direct", ("key",), list) is None
 
 
 @pytest.mark.longer
