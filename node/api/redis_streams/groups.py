@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -65,6 +65,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+WhileWaiting = Callable[[], AbstractContextManager[None]]
 
 # These reasons mean that the stream or the group does not exist.
 MISSING = ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
@@ -269,10 +270,15 @@ class StreamGroupApi:
         return reply
 
     async def read(
-        self, reads: Sequence[StreamRead], context: RequestContext, block_ms: int | None
+        self,
+        reads: Sequence[StreamRead],
+        context: RequestContext,
+        block_ms: int | None,
+        while_waiting: WhileWaiting,
     ) -> None:
         """Performs the reads, until one is refused or the reply is full. If none has a reply, it
-        waits for `block_ms`, where 0 means for ever and None not at all."""
+        waits for `block_ms`, where 0 means for ever and None not at all. It waits within
+        `while_waiting`, and only there can it be cancelled without losing entries."""
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
             for count, read in enumerate(reads, 1):
                 if not count % _STREAMS_PER_TURN:
@@ -299,7 +305,7 @@ class StreamGroupApi:
                 with ExitStack() as waiting:
                     for read in reads:
                         self._note_waiting(read, context, waiting)
-                    await self._block(reads, ticket, since_ms, until)
+                    await self._block(reads, ticket, since_ms, until, while_waiting)
 
     def _note_waiting(self, read: StreamRead, context: RequestContext, until: ExitStack) -> None:
         """Keeps a blocked reader among the connected consumers, however long it waits."""
@@ -310,7 +316,12 @@ class StreamGroupApi:
         until.enter_context(self._service.consumers.waiting(read.group, read.step.consumer, client))
 
     async def _block(
-        self, reads: Sequence[StreamRead], ticket: Ticket, since_ms: int, until: float | None
+        self,
+        reads: Sequence[StreamRead],
+        ticket: Ticket,
+        since_ms: int,
+        until: float | None,
+        while_waiting: WhileWaiting,
     ) -> None:
         """Waits for a stream to have entries and reads it, until a read has a reply or is refused.
         The timeout interrupts only the wait, because a read that has begun delivers entries."""
@@ -319,7 +330,7 @@ class StreamGroupApi:
             queues = {_wait_queue(read, ticket.context): read for read in reversed(reads)}
             wait = partial(self._service.wait, list(queues), since_ms, reads[0].step.count)
             woken = None
-            with suppress(TimeoutError):
+            with suppress(TimeoutError), while_waiting():
                 async with asyncio.timeout_at(until):
                     await asyncio.sleep(backoff_s)
                     woken = queues[await ticket.guard(wait)]

@@ -108,7 +108,7 @@ class RedisConnection(ClientConnection):
         if self.server.is_stopping:
             intake.discard()
         is_waiting = intake.is_paused if intake.is_stopped else self._start_commands()
-        if self.session.is_blocked and (self.is_lost or intake.is_discarding or self._has_eof):
+        if self._is_wait_abandoned():
             self._cancel_running()
         if not self._replies:
             if self.is_lost and (intake.is_discarding or not is_waiting):
@@ -118,6 +118,18 @@ class RedisConnection(ClientConnection):
                 self.output.close()
         is_full = is_waiting and self._commands.waiting_bytes >= _READ_AHEAD_BYTES
         intake.settle(is_full=is_full or self._has_eof)
+
+    def _is_wait_abandoned(self) -> bool:
+        """Returns whether a command with BLOCK must end without a reply. A closing connection
+        answers one that is reading, because its entries are already pending for the consumer."""
+        session = self.session
+        is_closing = self.intake.is_discarding or self._has_eof
+        return session.is_blocked and (self.is_lost or (is_closing and session.is_waiting))
+
+    def end_abandoned_wait(self) -> None:
+        """Is called by a command that begins to wait."""
+        if self._is_wait_abandoned():
+            asyncio.get_running_loop().call_soon(self.advance)
 
     def expects_small_output(self) -> bool:
         return not self.session.is_bulk_client

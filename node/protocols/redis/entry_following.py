@@ -81,7 +81,8 @@ async def xread(session: Session, args: Sequence[bytes]) -> Reply:
             await session.release_room()
         try:
             async with asyncio.timeout_at(deadline):
-                await _await_any(session, streams, count)
+                with session.waiting():
+                    await _await_any(session, streams, count)
         except TimeoutError:
             may_wait = False  # A page that has arrived at the last moment is still collected.
         await _collect(session, streams, count, bytes_left, pairs)

@@ -118,7 +118,7 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
         raise
     block_ms = options.block_ms if session.may_block else None
     # This fills in the `outcome` or the `refused` of each read.
-    await session.api.stream_groups.read(reads, session.new_context(), block_ms)
+    await session.api.stream_groups.read(reads, session.new_context(), block_ms, session.waiting)
     pairs: list[tuple[bytes, object]] = []
     for key, read in zip(options.keys, reads, strict=True):
         if read.outcome is not None and read.has_reply:

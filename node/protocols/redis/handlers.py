@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
@@ -68,6 +69,9 @@ class Session(ReplyRoom, Protocol):
     may_block: bool
 
     def new_context(self) -> RequestContext: ...
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Marks the wait of a command with BLOCK, where a closing connection cancels it."""
 
     async def release_room(self) -> None:
         """Returns the memory that `await_room` has reserved for a large reply."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -54,6 +54,8 @@ class Client(SubscribedClient, Protocol):
 
     def log_out(self) -> None: ...
 
+    def end_abandoned_wait(self) -> None: ...
+
 
 @dataclass(slots=True)
 class QueuedCommands:
@@ -92,6 +94,7 @@ class ClientSession:
         self.library = {b"lib-name": "", b"lib-ver": ""}
         self.last_command = "NULL"
         self.is_blocked = False  # A command with BLOCK is running.
+        self.is_waiting = False  # That command has found no entries, and waits for some.
         self.output_resumed = asyncio.Event()  # The connection sets it to wake `await_room`.
         self.is_bulk_client = False  # A command has needed `await_room`.
         self.has_room = False  # `_room` holds the reservation, from `await_room` to `release_room`.
@@ -151,6 +154,15 @@ class ClientSession:
         finally:
             if self.has_room and self.may_block:  # EXEC keeps the replies to its commands.
                 await self.release_room()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        self.is_waiting = True
+        self.client.end_abandoned_wait()
+        try:
+            yield
+        finally:
+            self.is_waiting = False
 
     async def release_room(self) -> None:
         self.has_room = False

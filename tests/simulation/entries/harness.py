@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from node.api.context import RequestContext
@@ -21,6 +21,7 @@ class Caller:
     """Implements `handlers.Session`. A key is a topic's name, and `#` precedes a partition."""
 
     may_block, has_room = True, False
+    waiting = nullcontext
 
     def __init__(self, cluster: SimCluster, node_id: int = 1) -> None:
         self.api = cluster.nodes[node_id].services.api
