@@ -13,7 +13,8 @@ label count as one zone. An existing placement changes only if that improves it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -149,15 +150,22 @@ def rebalance_moves(
     zones: Mapping[int, str],
     moves_max: int,
     fixed: Iterable[int] = (),
+    full: Collection[int] = (),
+    owner_of: Callable[[int], int] = lambda _group_id: 0,
 ) -> list[Move]:
     """Returns up to `moves_max` moves, each of a different group, that spread replicas over zones
     and then evenly over the `eligible` nodes.
 
     `groups` maps each group to its desired nodes. Groups in `fixed` are already moving: they count
-    as load but are not moved. Each move strictly improves the zone spread, or preserves it and
-    strictly improves the balance, so repeated calls converge.
+    as load but are not moved. Nodes in `full` give up replicas but receive none. `owner_of` returns
+    the topic of a group.
+
+    Each move strictly improves the zone spread, or preserves it and either strictly improves the
+    balance or relieves a full node, so repeated calls converge.
     """
-    rebalancer = _Rebalancer(groups, eligible, zones, moves_max, fixed)
+    rebalancer = _Rebalancer(
+        groups, eligible, zones, moves_max, fixed=fixed, full=full, owner_of=owner_of
+    )
     rebalancer.spread()
     rebalancer.even_out()
     return rebalancer.moves
@@ -261,13 +269,19 @@ class _Rebalancer:
         eligible: Sequence[int],
         zones: Mapping[int, str],
         moves_max: int,
+        *,
         fixed: Iterable[int],
+        full: Collection[int],
+        owner_of: Callable[[int], int],
     ) -> None:
         self.moves: list[Move] = []
         self._moves_max = moves_max
         self._zones = zones
         self._sets = {group_id: list(node_ids) for group_id, node_ids in groups.items()}
-        self._load = dict.fromkeys(sorted(eligible), 0)
+        self._eligible = sorted(eligible)
+        self._full = full
+        self._owner_of = owner_of
+        self._load = dict.fromkeys(sorted((*eligible, *full)), 0)
         for node_ids in self._sets.values():
             for node_id in node_ids:
                 if node_id in self._load:
@@ -285,7 +299,7 @@ class _Rebalancer:
             if group_id in self._touched or len(set(used)) == len(used):
                 continue
             doubled = [n for n in node_ids if n in load and used.count(zones.get(n, "")) > 1]
-            free = [node_id for node_id in load if zones.get(node_id, "") not in used]
+            free = [node_id for node_id in self._eligible if zones.get(node_id, "") not in used]
             if doubled and free:
                 from_node = max(doubled, key=lambda node_id: (load[node_id], node_id))
                 to_node = min(free, key=lambda node_id: (load[node_id], node_id))
@@ -309,20 +323,34 @@ class _Rebalancer:
 
     def _balancing_move(self, on_node: dict[int, list[int]]) -> tuple[int, int, int] | None:
         """Returns (group, from, to) for the most unequal pair of nodes that allows a move."""
-        load, zones = self._load, self._zones
-        rising = sorted(load, key=lambda node_id: (load[node_id], node_id))
-        for high in reversed(rising):
-            for low in rising:
-                if load[high] - load[low] < 2:
+        load = self._load
+        sources = sorted(load, key=lambda node_id: (load[node_id], node_id in self._full, node_id))
+        targets = sorted(self._eligible, key=lambda node_id: (load[node_id], node_id))
+        for high in reversed(sources):
+            difference_min = 1 if high in self._full else 2
+            for low in targets:
+                if load[high] - load[low] < difference_min:
                     break
-                for group_id in on_node[high]:
-                    node_ids = self._sets[group_id]
-                    if low in node_ids:
-                        continue
-                    others = [zones.get(n, "") for n in node_ids if n != high]
-                    if zones.get(low, "") not in others or zones.get(high, "") in others:
-                        return group_id, high, low
+                if movable := [one for one in on_node[high] if self._may_move(one, high, low)]:
+                    return self._most_uneven(movable, high, low), high, low
         return None
+
+    def _may_move(self, group_id: int, from_node: int, to_node: int) -> bool:
+        """Returns whether the target lacks a replica, and the group keeps its spread over zones."""
+        node_ids, zones = self._sets[group_id], self._zones
+        if to_node in node_ids:
+            return False
+        others = [zones.get(n, "") for n in node_ids if n != from_node]
+        return zones.get(to_node, "") not in others or zones.get(from_node, "") in others
+
+    def _most_uneven(self, group_ids: Sequence[int], from_node: int, to_node: int) -> int:
+        """Returns a group of the topic that the two nodes share least evenly. The controller knows
+        no sizes, but the partitions of one topic are alike, so this also spreads the data."""
+        excess = Counter[int]()
+        for group_id, node_ids in self._sets.items():
+            if difference := (from_node in node_ids) - (to_node in node_ids):
+                excess[self._owner_of(group_id)] += difference
+        return max(group_ids, key=lambda group_id: excess[self._owner_of(group_id)])
 
     def _move(self, group_id: int, from_node: int, to_node: int) -> None:
         self._sets[group_id] = [to_node if n == from_node else n for n in self._sets[group_id]]

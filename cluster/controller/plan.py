@@ -30,6 +30,7 @@ from cluster.controller.model import (
     OperationKind,
 )
 from cluster.controller.placement import (
+    Move,
     NodeLoad,
     VoterCandidate,
     assign,
@@ -110,13 +111,27 @@ def worker_loads(catalog: Catalog, among: Collection[int]) -> dict[int, list[Nod
     return workers
 
 
-def machine_sets(catalog: Catalog) -> dict[int, tuple[int, ...]]:
-    """Returns the desired machines of each partition, by group id."""
-    return {
-        group.group_id: catalog.desired_machines(group)
-        for group in catalog.groups()
-        if group.group_id != CONTROLLER_GROUP_ID
-    }
+def balancing_moves(
+    catalog: Catalog, view: ClusterView, *, moves_max: int, fixed: Collection[int]
+) -> list[Move]:
+    """Returns moves between the live machines, as placement.rebalance_moves chooses them."""
+    groups = [group for group in catalog.groups() if group.group_id != CONTROLLER_GROUP_ID]
+    owners = {group.group_id: group.owner for group in groups}
+    return rebalance_moves(
+        {group.group_id: catalog.desired_machines(group) for group in groups},
+        eligible=list(worker_loads(catalog, view.eligible)),
+        zones={member.node_id: member.zone for member in catalog.members()},
+        moves_max=moves_max,
+        fixed=fixed,
+        full=full_machines(catalog, view),
+        owner_of=owners.__getitem__,
+    )
+
+
+def full_machines(catalog: Catalog, view: ClusterView) -> list[int]:
+    """Returns the machines that could receive replicas if they had disk space."""
+    with_space = worker_loads(catalog, view.eligible)
+    return sorted(worker_loads(catalog, view.full).keys() - with_space.keys())
 
 
 def plan(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
@@ -200,12 +215,8 @@ class Moves:
         if self._free_slots <= 0:
             return
         fixed = [g.group_id for g in self._catalog.unsettled_groups()]
-        moves = rebalance_moves(
-            machine_sets(self._catalog),
-            eligible=list(self._workers),
-            zones=self._zones,
-            moves_max=self._free_slots,
-            fixed=[*fixed, *self._touched],
+        moves = balancing_moves(
+            self._catalog, self._view, moves_max=self._free_slots, fixed=[*fixed, *self._touched]
         )
         for move in moves:
             group = self._catalog.group(move.group_id)
@@ -314,7 +325,8 @@ class Moves:
         """Returns the nodes of the desired replicas that are not voters yet.
 
         Nodes that are down or full are included too if the rest are not a majority, because the
-        leader then postpones the change of voters (partition_driver.py).
+        leader then postpones the change of voters (partition_driver.py). It does not if the present
+        voters are no better off.
         """
         coming = [
             group.node_of(replica_id)
@@ -322,7 +334,10 @@ class Moves:
             if replica_id not in group.observed.voters
         ]
         lacking = [n for n in group.desired_nodes() if n not in self._view.eligible]
-        if self._view.leader_of(group.group_id) and 2 * len(lacking) >= len(group.desired):
+        voters = [group.node_of(replica_id) for replica_id in group.observed.voters]
+        takes_records = 2 * sum(n in self._view.eligible for n in voters) > len(voters)
+        would_stall = takes_records and 2 * len(lacking) >= len(group.desired)
+        if would_stall and self._view.leader_of(group.group_id):
             coming += lacking
         return coming
 

@@ -20,8 +20,7 @@ from cluster.controller.model import (
     OperationKind,
     OperationState,
 )
-from cluster.controller.placement import rebalance_moves
-from cluster.controller.plan import ClusterView, machine_sets, worker_loads
+from cluster.controller.plan import ClusterView, balancing_moves, full_machines, worker_loads
 from cluster.controller.worker_placement import machine_loads
 
 _Planner = Callable[[Catalog, ClusterView, Operation], list[c.CatalogCommand]]
@@ -56,10 +55,25 @@ def _add_node(catalog: Catalog, view: ClusterView, operation: Operation) -> list
     ]
     left = len(coming) + _unplanned_replicas(catalog, view, member.node_id)
     left += _imbalance(catalog, view)
-    if left:
-        return _progress(operation, left=left, text=f"{left} replicas to move")
-    text = "its disk has no room for more" if operation.node_id in view.full else ""
-    return [_succeeded(operation, text)]
+    if not left:
+        return [_succeeded(operation, _remaining_shortage(catalog, view, operation.node_id))]
+    text = f"{left} replicas to move"
+    if operation.node_id in view.full:
+        text += "; its disk is full: enlarge it, or add another node"
+    return _progress(operation, left=left, text=text)
+
+
+def _remaining_shortage(catalog: Catalog, view: ClusterView, added_node_id: int) -> str:
+    """Tells the operator about the disks that are still full when a node has been added."""
+    if added_node_id in view.full:
+        return "its disk has no room for more"
+    if not (full := full_machines(catalog, view)):
+        return ""
+    nodes = ", ".join(f"node {node_id}" for node_id in full)
+    return (
+        f"the disks are still full on {nodes}. Unless space returns within a minute, move the"
+        " topics that `quorumq cluster health` names with `quorumq cluster move-replica`"
+    )
 
 
 def _drain_node(
@@ -261,14 +275,10 @@ def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> in
 
 def _imbalance(catalog: Catalog, view: ClusterView) -> int:
     """Estimates how many replicas must move for an even load. Returns 0 if no move would help."""
-    workers = worker_loads(catalog, view.eligible)
-    zones = {member.node_id: member.zone for member in catalog.machines()}
     lost = [group.group_id for group in catalog.unsettled_groups() if is_lost(catalog, group)]
-    if not workers or not rebalance_moves(
-        machine_sets(catalog), eligible=list(workers), zones=zones, moves_max=1, fixed=lost
-    ):
+    if not balancing_moves(catalog, view, moves_max=1, fixed=lost):
         return 0
-    loads = [load.replicas for load in machine_loads(workers)]
+    loads = [load.replicas for load in machine_loads(worker_loads(catalog, view.alive))]
     even = sum(loads) // len(loads)
     return max(1, sum(max(0, even - load) for load in loads))
 

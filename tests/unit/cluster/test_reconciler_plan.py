@@ -15,6 +15,7 @@ from cluster.controller import model as m
 from cluster.controller.leader_balance import led_groups
 from cluster.controller.placement import leader_moves
 from cluster.controller.plan import MOVES_MAX, ClusterView, plan
+from cluster.controller.plan_operations import plan_operations
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics import commands as t
 from tests.unit.plan_harness import Harness
@@ -256,6 +257,49 @@ def test_an_added_node_gets_its_share() -> None:
     assert spread(harness.desired_nodes(topic), [1, 2, 3, 4]) <= 1
     assert harness.most_moving <= MOVES_MAX
     assert harness.operation(operation_id).steps_done == harness.operation(operation_id).steps_total
+
+
+def add_node(harness, node_id):
+    harness.join(node_id)
+    operation_id = harness.start(m.OperationKind.ADD_NODE, node_id=node_id)
+    harness.settle()
+    return harness.operation(operation_id)
+
+
+@pytest.mark.parametrize("full", [set(), {2}, {1, 2}, {1, 2, 3}])
+def test_an_added_node_takes_its_share_of_every_topic_also_from_full_disks(full):
+    harness = Harness(3)
+    topics = [harness.topic(count, 3, f"t{n}") for n, count in enumerate([8, 8, 8, 12])]
+    harness.full = full
+    operation = add_node(harness, 4)
+    assert operation.state == m.OperationState.SUCCEEDED
+    assert [spread(harness.desired_nodes(topic), [1, 2, 3, 4]) for topic in topics] == [0] * 4
+    assert harness.most_moving <= MOVES_MAX
+    assert ("quorumq cluster move-replica" in operation.progress) == bool(full)
+
+
+def test_an_added_node_takes_the_only_replica_of_a_full_disk():
+    harness = Harness(3)
+    topic = harness.topic(1, 3)
+    harness.full = {2}
+    add_node(harness, 4)
+    assert sorted(*harness.desired_nodes(topic)) == [1, 3, 4]
+
+
+def test_an_added_node_that_fills_up_says_what_its_replicas_wait_for():
+    harness = Harness(3)
+    harness.topic(12, 3)
+    harness.full = {1, 2, 3}
+    harness.join(4)
+    harness.settle()
+    harness.start(m.OperationKind.ADD_NODE, node_id=4)
+    for _ in range(3):
+        for command in plan(harness.catalog, harness.view()):
+            harness.apply(command)
+    assert len(harness.moving()) == MOVES_MAX
+    harness.full.add(4)
+    (update,) = plan_operations(harness.catalog, harness.view())
+    assert "its disk is full" in update.progress
 
 
 def test_replicas_on_their_way_to_a_node_that_dies_go_elsewhere() -> None:
