@@ -111,7 +111,7 @@ class ConsumeService:
         self._sessions = SessionServices(
             router, self._settling, self._open_link, draining, self._heartbeats
         )
-        self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
+        self._pulling = PullService(router, self.dispatchers, self._pools, tasks, draining)
         leasing = asyncio.Semaphore(LEASING_MAX)
         self._new_fetcher = partial(QueueFetcher, self._pulling, self._settling, leasing)
         self.owners = PartitionOwners(

@@ -796,6 +796,7 @@ class Services:
             await self._tasks.cancel_and_wait()
             self._audit.close()
         await self._barrier.stop(within_s=grace_s / 2)
+        await self._live.stop(within_s=grace_s / 2)
 
 
 def _new_driver(api: BrokerApi, scheme: str) -> SourceDriver:

@@ -21,6 +21,7 @@ from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
 from node.base.counters import NodeCounters
+from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedWork
 from node.messaging.live.forwarding import (
     ATTEMPT_S,
@@ -36,6 +37,7 @@ from node.messaging.live.subscribers import SpaceSubscribers, size_of
 from node.v1 import live_pb2 as pb
 
 _ANNOUNCE = peer_method("live.announce", pb.LiveAnnouncement, Empty)
+_FAREWELL = peer_method("live.farewell", pb.LiveFarewell, Empty)
 
 # How long a sender may skip a space that was reported as empty. The margin allows for clock drift.
 _REPORTED_S = QUIET_S + 0.1
@@ -63,9 +65,11 @@ class LiveFanOut:
         self._reported_until: dict[int, float] = {}
         # This node may have reported empty spaces just before it restarted.
         self._reported_before_restart_until = self._now() + _REPORTED_S
+        self._stopped: set[int] = set()  # Nodes that have said farewell need no announcement.
         self._announcements: dict[asyncio.Task[None], None] = {}
         cluster.calls.serve(FORWARD, self._serve_forward)
         cluster.calls.serve(_ANNOUNCE, self._serve_announcement)
+        cluster.calls.serve(_FAREWELL, self._serve_farewell)
         cluster.calls.serve(GAPS, self._serve_gaps)
         self._is_joining = not self._is_member()
         if self._is_joining:
@@ -84,6 +88,19 @@ class LiveFanOut:
         async with TaskGroup("live join") as tasks:
             for node_id in self._cluster.peers:
                 tasks.start(self._announce_to(node_id, _REPORTED_S), name=str(node_id))
+
+    async def stop(self, *, within_s: float) -> None:
+        """Tells the other nodes that their new subscribers need not wait for this one. Its tasks
+        must have ended."""
+        cluster = self._cluster
+        request = pb.LiveFarewell(node_id=cluster.node_id)
+        tell = partial(cluster.calls.try_ask, method=_FAREWELL, request=request, timeout_s=within_s)
+        if within_s:
+            await ask_all(list(filter(cluster.is_alive, self._links)), tell)
+
+    async def _serve_farewell(self, request: pb.LiveFarewell) -> Empty:
+        self._stopped.add(request.node_id)
+        return Empty()
 
     # --- subscribing
 
@@ -139,7 +156,13 @@ class LiveFanOut:
     async def _announce_to(self, node_id: int, within_s: float) -> None:
         request = pb.LiveAnnouncement(node_id=self._cluster.node_id)
         ask = partial(self._cluster.calls.ask, node_id, _ANNOUNCE, request, timeout_s=within_s)
-        await wait_at_most(within_s, retry(ask, on=PeerError, pause_s=QUICK_RETRY_S))
+
+        def is_running(_error: PeerError) -> bool:
+            return node_id not in self._stopped
+
+        with suppress(PeerError):
+            asking = retry(ask, on=PeerError, when=is_running, pause_s=QUICK_RETRY_S)
+            await wait_at_most(within_s, asking)
 
     async def _serve_announcement(self, request: pb.LiveAnnouncement) -> Empty:
         if request.node_id not in self._cluster.peers:
@@ -244,6 +267,7 @@ class LiveFanOut:
             if space not in self._spaces:
                 answer.response.in_empty_space.append(position)
                 self._reported_until[request.node_id] = self._now() + _REPORTED_S
+                self._stopped.discard(request.node_id)
             for topic, data in zip(section.topics, section.data, strict=True):
                 message = LiveMessage(space, topic, data, on_pause=partial(answer.pause, position))
                 self.deliver(message, partial(answer.count, position))

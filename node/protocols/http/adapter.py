@@ -37,13 +37,12 @@ class HttpAdapter(HttpServer):
         api = node.api
         sessions = BrowserSessions(node)
         self._tasks = TaskGroup("http", on_failure=node.on_failure)
-        self._queues = QueueEndpoints(api, self._tasks)
         self._management = ManagementApi(self)
         self._pipeline = RequestPipeline(self, sessions, self._management)
         endpoints = (
             produce_endpoint(api),
             read_endpoint(api),
-            *self._queues.endpoints(),
+            *QueueEndpoints(api, self._tasks).endpoints(),
             *sessions.endpoints(),
             *administration_endpoints(api),
             openapi_endpoint(node.version),
@@ -57,10 +56,6 @@ class HttpAdapter(HttpServer):
         assert server is not None
         server.request_handler = partial(route_if_shallow, server.request_handler)
         await super().start(endpoint)
-
-    def start_draining(self) -> None:
-        super().start_draining()
-        self._queues.start_draining()
 
     async def close(self, *, grace_s: float) -> None:
         await super().close(grace_s=grace_s)

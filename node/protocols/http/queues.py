@@ -60,8 +60,6 @@ class QueueEndpoints:
     def __init__(self, api: BrokerApi, tasks: TaskGroup) -> None:
         self._api = api
         self._tasks = tasks
-        self._waits: dict[asyncio.Timeout, None] = {}  # one for each pull, to interrupt it
-        self._is_draining = False
 
     def endpoints(self) -> list[JsonEndpoint]:
         return [
@@ -69,19 +67,11 @@ class QueueEndpoints:
             JsonEndpoint("POST", "/settle", "Ack", self._settle),
         ]
 
-    def start_draining(self) -> None:
-        """Ends the long polls, so that their clients turn to another node."""
-        self._is_draining = True
-        for wait in self._waits:
-            wait.reschedule(0)
-
     async def _pull(self, exchange: Exchange) -> JsonReply:
         context = exchange.context
         body = {name: value for name, value in exchange.body.items() if value is not None}
         request = _pull_request(exchange)
         encoding = json_input.as_choice(body.get("encoding", "text"), "encoding", ENCODINGS)
-        if self._is_draining:
-            raise _draining()
         if context.deadline is not None:
             context.deadline += request.wait_ms / 1000
         # A client that gives a request id can fetch the same leases again, so they must remain.
@@ -90,7 +80,7 @@ class QueueEndpoints:
             request.request_id = secrets.token_hex(16)
             exchange.on_undelivered = partial(self._start_release, request, context)
         try:
-            response = await self._wait_for_records(request, context)
+            response = await self._api.receive(request, context)
         except RequestRefused:
             exchange.on_undelivered = None
             raise
@@ -98,28 +88,6 @@ class QueueEndpoints:
             exchange.on_undelivered = None
         topic = context.qualify(request.topic)
         return JsonReply(partial(_pull_json, topic, response, encoding), response.ByteSize())
-
-    async def _wait_for_records(
-        self, request: pb.PullRequest, context: RequestContext
-    ) -> wire.PullResponse:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None) as wait:  # Only `start_draining` makes it expire.
-                self._waits[wait] = None
-                try:
-                    return await self._api.receive(request, context)
-                finally:
-                    del self._waits[wait]
-        response = await self._repeat_pull(request, context)
-        if not response.deliveries:
-            raise _draining()
-        return response
-
-    async def _repeat_pull(
-        self, request: pb.PullRequest, context: RequestContext
-    ) -> wire.PullResponse:
-        """Returns what an interrupted pull was granted, which only a repetition can find out."""
-        request.wait_ms = 0
-        return await self._api.receive(request, context)
 
     def _start_release(self, request: pb.PullRequest, context: RequestContext) -> None:
         if len(self._tasks) < _RELEASES_MAX:
@@ -129,9 +97,10 @@ class QueueEndpoints:
     async def _release(self, request: pb.PullRequest, context: RequestContext) -> None:
         """Returns the records of a client that left. If this fails, their leases expire."""
         await asyncio.sleep(_RELEASE_DELAY_S)
+        request.wait_ms = 0  # Only a repetition can find out what the pull was granted.
         context = replace(context, deadline=asyncio.get_running_loop().time() + _RELEASE_TIMEOUT_S)
         with contextlib.suppress(RequestRefused):
-            response = await self._repeat_pull(request, context)
+            response = await self._api.receive(request, context)
             receipts = [receipt for part in response.deliveries for receipt in part.receipts]
             if receipts:
                 settlement = pb.Settlement(receipts=receipts, release=pb.Release())
@@ -143,10 +112,6 @@ class QueueEndpoints:
         results = list(map(_outcome_json, settlement.receipts, response.results))
         status = 207 if any("error" in result for result in results) else 200
         return JsonReply(lambda: {"results": results}, status=status)
-
-
-def _draining() -> RequestRefused:
-    return RequestRefused("NODE_DRAINING", "the node is shutting down; pull from another one")
 
 
 def _pull_request(exchange: Exchange) -> pb.PullRequest:

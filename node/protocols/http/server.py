@@ -99,7 +99,7 @@ class HttpServer:
         await self.listener.start(endpoint)
 
     def start_draining(self) -> None:
-        """Closes each connection after its next response. A subclass also ends long polls."""
+        """Closes each connection after its next response."""
         self.is_draining = True
 
     async def stop_serving(self, *, grace_s: float) -> None:

@@ -94,10 +94,6 @@ class SqsServer(HttpServer):
     def new_connection(self) -> asyncio.Protocol:
         return SqsPortConnection(self._server, self.node, self._counted)
 
-    def start_draining(self) -> None:
-        super().start_draining()
-        self._protocol.start_draining()
-
     async def close(self, *, grace_s: float) -> None:
         await super().close(grace_s=grace_s)
         await self._server.shutdown(1.0)

@@ -81,10 +81,6 @@ class SqsProtocol:
             "CancelMessageMoveTask": moves.cancel_message_move_task,
         }
 
-    def start_draining(self) -> None:
-        """Ends waiting long polls with no messages, and makes later ones return at once."""
-        self._receiver.start_draining()
-
     async def handle(self, request: SqsRequest, context: RequestContext) -> SqsResponse:
         """Returns the response to any request. Cancel this if the client goes away."""
         operation = UNKNOWN_OPERATION

@@ -44,16 +44,7 @@ class MessageReceiver(QueueOperations):
 
     def __init__(self, resolver: QueueResolver) -> None:
         super().__init__(resolver)
-        self._long_polls: dict[asyncio.Timeout, None] = {}
-        self._is_draining = False
         self._expanding = asyncio.Semaphore(EXPANDING_MAX)
-
-    def start_draining(self) -> None:
-        """Ends the long polls with an empty answer, and lets no new one wait."""
-        self._is_draining = True
-        for poll in self._long_polls:
-            if not poll.expired():
-                poll.reschedule(asyncio.get_running_loop().time())
 
     async def receive_message(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
@@ -93,23 +84,13 @@ class MessageReceiver(QueueOperations):
         return received
 
     async def _pull(self, request: pb.PullRequest, call: SqsCall) -> wire.PullResponse:
-        if self._is_draining:
-            request.wait_ms = 0
-        elif request.wait_ms >= _ALIGNED_WAIT_MS_MIN:
+        if request.wait_ms >= _ALIGNED_WAIT_MS_MIN:
             # Waking the process costs more than answering, so idle polls end together each second.
             request.wait_ms -= int(asyncio.get_running_loop().time() * 1000) % 1000
-        # A node that begins to drain makes the timeout of each long poll expire.
         try:
-            if not request.wait_ms:
-                return await self._api.receive(request, call.context)
-            async with asyncio.timeout(None) as poll:
-                self._long_polls[poll] = None
-                try:
-                    return await self._api.receive(request, call.context)
-                finally:
-                    del self._long_polls[poll]
-        except (TimeoutError, RequestRefused) as error:
-            if isinstance(error, RequestRefused) and error.reason != "NODE_DRAINING":
+            return await self._api.receive(request, call.context)
+        except RequestRefused as refused:
+            if refused.reason != "NODE_DRAINING":
                 raise
             return wire.PullResponse()
 

@@ -169,7 +169,7 @@ async def test_long_polls_end_by_message_time_deletion_or_draining(sqs):
         return bodies(messages), round(waited_s)
 
     async def drain():
-        sqs.protocol.start_draining()
+        sqs.cluster.nodes[1].services.start_draining()
 
     assert await poll_during(lambda: sqs.send("jobs", "a")) == (["a"], 3)
     assert await poll_during(lambda: sqs.call("PurgeQueue", "jobs")) in (([], 19), ([], 20))

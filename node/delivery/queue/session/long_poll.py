@@ -48,6 +48,7 @@ class LongPoll:
         self._candidates: dict[int, bool] = {}
         self._woken = asyncio.Event()
         self._is_waiting = False
+        self._may_wait = True
 
     @property
     def is_covered(self) -> bool:
@@ -90,11 +91,19 @@ class LongPoll:
         self._candidates[partition] = is_offered
         self._woken.set()
 
+    def stop_waiting(self) -> None:
+        """Makes the poll end. It first collects any leases, because a leader that is stopping too
+        might not get to release them."""
+        self._may_wait = False
+        self._woken.set()
+        if self.registered_at is not None:
+            self.wake(self.registered_at, is_offered=True)
+
     async def next_partition(self, until: float) -> tuple[int, bool] | None:
         """Returns a partition and whether the pool offered it, or None at loop time `until`."""
         if asyncio.get_running_loop().time() >= until:
             return None
-        if not self._candidates:
+        if self._may_wait and not self._candidates:
             self._woken.clear()
             self._is_waiting = True
             self.pool.add(self)  # The pool may make an offer at once.

@@ -107,8 +107,11 @@ class PullService:
     dispatchers: DispatcherRegistry
     pools: DemandPools
     tasks: TaskGroup
+    draining: asyncio.Event  # It is set when the node begins to stop.
 
     def __post_init__(self) -> None:
+        self._polls: dict[LongPoll, None] = {}
+        self.tasks.start(self._follow_draining(), name="end long polls")
         self._probe = self.router.offer(
             "queue.pull_look",
             self._probe_here,
@@ -162,7 +165,8 @@ class PullService:
         connection_id: str,
     ) -> wire.PullResponse:
         """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
-        if the request is invalid or no partition answers."""
+        if the request is invalid or no partition answers, and NODE_DRAINING instead of waiting on a
+        node that is stopping."""
         settings = settings_with_policies(self.router.catalog, subscription)
         request = _leader_request(pull, subscription.subscription_id, session_id, settings)
         partitions = requested_partitions(pull.partitions, topic)
@@ -201,6 +205,8 @@ class PullService:
             # No repeat will come for what the pull may have been leased.
             if search.is_single_attempt and search.leasing_group_id and not leased.deliveries:
                 self._start_release(search.leasing_group_id, search.probe)
+        if pull.wait_ms and self.draining.is_set() and not _has_result(leased):
+            raise RequestRefused("NODE_DRAINING", "the node is shutting down; pull from another")
         response = wire.PullResponse(session_id=session_id, records_skipped=leased.records_skipped)
         for partition, refused in sorted(search.errors.items()):
             response.statuses.add(partition=partition, error=refused.error)
@@ -222,20 +228,29 @@ class PullService:
         subscription_id = search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
         may_rely = search.relies_on_reports and until - loop.time() > 2 * _LATE_S
+        may_rely &= not self.draining.is_set()
         if not may_rely or self.pools.take_probe(subscription_id, search.partitions):
             leased = await self._try_once(search, request)
-            if leased.deliveries or leased.records_skipped or loop.time() >= until:
+            if _has_result(leased) or loop.time() >= until or self.draining.is_set():
                 return leased
         request.is_direct = False
         with self.pools.join(search.topic, subscription_id, search.partitions) as pool:
             may_register = len(search.partitions) == 1 and self._may_register(request)
             registrar = self.pools.registrar(subscription_id) if may_register else None
             poll = LongPoll(pool, request, frozenset(search.partitions), registrar)
+            self._polls[poll] = None
             try:
                 return await self._wait(search, poll, until)
             finally:
+                del self._polls[poll]
                 if not poll.withdraw():
                     search.leasing_group_id = search.topic.group_ids[search.partitions[0]]
+
+    async def _follow_draining(self) -> None:
+        """Ends only the waits. A pull that is leasing records goes on to return them."""
+        await self.draining.wait()
+        for poll in self._polls:
+            poll.stop_waiting()
 
     def _may_register(self, request: own.PullPartitionRequest) -> bool:
         """Returns whether the pull may also wait at the leader. A short lease could expire
@@ -257,7 +272,7 @@ class PullService:
                     raise
         for partition in await self._find(search):
             leased = await self._pull_from(search, partition, request)
-            if leased.deliveries or leased.records_skipped:
+            if _has_result(leased):
                 return leased
         return own.PullPartitionResponse()
 
@@ -299,7 +314,7 @@ class PullService:
                 partition, poll.request.is_offered = candidate
                 leased = await self._pull_from(search, partition, poll.request)
                 search.errors.pop(partition, None)
-                if leased.deliveries or leased.records_skipped:
+                if _has_result(leased):
                     break
             tasks.cancel()
         return leased
@@ -526,6 +541,10 @@ class PullService:
             answer.deliveries.add().CopyFrom(delivery)
             if size >= LARGE_BYTES:
                 await asyncio.sleep(0)
+
+
+def _has_result(leased: own.PullPartitionResponse) -> bool:
+    return bool(leased.deliveries or leased.records_skipped)
 
 
 def _leader_request(
