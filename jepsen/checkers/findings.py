@@ -49,6 +49,10 @@ KINDS = {
     "processed-twice": "Two committed transactions consumed the same record.",
     "unbalanced": "Transfers between accounts created or destroyed money.",
     "stuck": "A step into or out of a full disk did not end, although no fault was active.",
+    "delayed": "A light client waited too long, although no fault was active.",
+    "disturbed": "A light client saw an error other than the closing of a stopping node's link.",
+    "unhealthy": "`cluster health --strict` failed while all nodes were running.",
+    "listed-down": "A listing called a queue down that had a majority.",
     "exception": "A node logged an exception that is not a failure of its storage.",
 }
 

@@ -152,10 +152,7 @@ def health(strict: bool, production: bool) -> int:
         seen = await _seen(client, current_target())
         if not seen.HasField("controller"):
             return seen, []
-        found = await storage.space_warnings(client, seen)
-        found += await mirror_warnings(client)
-        found += await dead_letter_warnings(client)
-        return seen, found
+        return seen, await resource_warnings(client, seen)
 
     cluster, of_resources = run(check)
     problems = problems_of(cluster)
@@ -173,6 +170,14 @@ def health(strict: bool, production: bool) -> int:
         for warning in warnings:
             failures.warn(warning)
     return failures.OTHER if problems or ((strict or production) and warnings) else failures.OK
+
+
+async def resource_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
+    """Returns the warnings that need further requests."""
+    found = await storage.space_warnings(client, cluster)
+    found += await mirror_warnings(client)
+    found += await dead_letter_warnings(client)
+    return found
 
 
 def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:

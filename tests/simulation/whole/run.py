@@ -84,7 +84,7 @@ def _draw_world(random, report, focus, patch):
     required = {focus} if focus else pairs.required_features(report.seed)
     layout = Layout(Random(random.random()))
     has_faults = random.random() < (0.6 if focus in ("", "deployments") else 0.9)
-    if required & {"added_nodes", "group_shares", "upgrades"}:
+    if required & {"added_nodes", "group_shares", "ordinary_day", "upgrades"}:
         has_faults = "upgrades" in required
     alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
     if focus == "tiering" and report.seed % 4 >= 2:  # Half of its runs tier the others' topics.
@@ -94,6 +94,8 @@ def _draw_world(random, report, focus, patch):
         weights = [15, 4, 1]
     if focus == "deployments":  # Most of its checks need many seeds rather than many nodes.
         weights = [6, 3, 1]
+    if focus == "ordinary_day":  # A single node cannot restart without an outage.
+        weights = [0, 4, 1]
     if "added_nodes" in required:
         weights = [1, 0, 0]
     cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], weights)[0])

@@ -1,0 +1,1 @@
+"""Supplies the clients and the servers of features/ordinary_day.py."""
