@@ -52,6 +52,8 @@ class BystanderLink(Protocol):
 
 # Takes the node, the queue, and a client name that stays the same when the client reconnects.
 NewLink = Callable[[int, str, str], BystanderLink]
+# Waits until the next request is due, and returns whether there shall be one.
+Pause = Callable[[], Awaitable[bool]]
 
 
 class BystanderSurroundings(Protocol):
@@ -65,9 +67,6 @@ class BystanderSurroundings(Protocol):
 
     def write(self, process: int, kind: str, function: str, value: Any, error: str = "") -> None:
         """Records an event, as `Recorder.write` does."""
-
-    async def pause(self, seconds: float) -> bool:
-        """Waits for about this long, and returns whether the clients shall go on."""
 
 
 class RequestFailed(Exception):
@@ -84,7 +83,7 @@ class MovingClient:
         self._new_link = new_link
         self._name = f"{queue.name}-{self._around.new_process()}"
         self._position = queue.random.randrange(len(self._around.node_ids))
-        self._node_id = 0
+        self.node_id = 0
         self._run: object = None
         self.link: BystanderLink | None = None
 
@@ -139,7 +138,7 @@ class MovingClient:
                 await link.connect()
             return await call(link)
         except Exception as error:
-            is_stopping = self._run is None or self._run != self._around.run_of(self._node_id)
+            is_stopping = self._run is None or self._run != self._around.run_of(self.node_id)
             await self.close()
             if not (is_stopping and link.is_closure(error)):
                 raise RuntimeError(repr(error)) from error
@@ -154,12 +153,12 @@ class MovingClient:
     def _next_link(self) -> BystanderLink:
         node_ids = self._around.node_ids
         self._position += 1
-        self._node_id = node_ids[self._position % len(node_ids)]
-        self._run = self._around.run_of(self._node_id)
-        return self._new_link(self._node_id, self._queue.name, self._name)
+        self.node_id = node_ids[self._position % len(node_ids)]
+        self._run = self._around.run_of(self.node_id)
+        return self._new_link(self.node_id, self._queue.name, self._name)
 
     def _describe(self, error: Exception) -> str:
-        return f"{error} on node {self._node_id}"
+        return f"{error} on node {self.node_id}"
 
     def _write_instant(self, kind: str, details: dict[str, object], error: str = "") -> None:
         process = self._around.new_process()
@@ -176,7 +175,7 @@ class MovingClient:
 class QueueUsers:
     """Plays the clients of one queue, each with a link of its own.
 
-    `consume` runs until it is cancelled. The other activities end when `pause` says so.
+    `consume` runs until it is cancelled. The other activities end when their `pause` says so.
     """
 
     def __init__(
@@ -197,18 +196,18 @@ class QueueUsers:
         self._new_link = new_link
         self._values = values
         self._clients: list[MovingClient] = []
-        self._consumer = self._new_client(OTHER if job_s else BYSTANDER)
+        self.consumer = self._new_client(OTHER if job_s else BYSTANDER)
 
     async def create(self) -> None:
-        await self._consumer.attempt(lambda link: link.declare(self.name, is_temporary=False))
-        await self._consumer.close()
+        await self.consumer.attempt(lambda link: link.declare(self.name, is_temporary=False))
+        await self.consumer.close()
 
     async def close(self) -> None:
         for client in self._clients:
             await client.close()
 
     async def consume(self) -> None:
-        consumer = self._consumer
+        consumer = self.consumer
         while True:
             with suppress(RequestFailed):
                 await consumer.request("subscribe", lambda link: link.subscribe())
@@ -220,19 +219,19 @@ class QueueUsers:
     async def _work_on(self, received: list[Received]) -> None:
         await asyncio.sleep(self.job_s * len(received))
         handles = [one.handle for one in received]
-        await self._consumer.follow_up("acknowledge", lambda link: link.acknowledge(handles))
+        await self.consumer.follow_up("acknowledge", lambda link: link.acknowledge(handles))
 
-    async def publish(self, pause_s: float) -> None:
-        await self._publish(self._new_client(BYSTANDER), 1, pause_s)
+    async def publish(self, pause: Pause) -> None:
+        await self._publish(self._new_client(BYSTANDER), 1, pause)
 
     async def publish_in_bulk(
-        self, batch_size: int, pause_s: float, new_link: NewLink | None = None
+        self, batch_size: int, pause: Pause, new_link: NewLink | None = None
     ) -> None:
         """`new_link` may connect as another user."""
-        await self._publish(self._new_client(OTHER, new_link), batch_size, pause_s)
+        await self._publish(self._new_client(OTHER, new_link), batch_size, pause)
 
-    async def _publish(self, client: MovingClient, batch_size: int, pause_s: float) -> None:
-        while await self.around.pause(pause_s):
+    async def _publish(self, client: MovingClient, batch_size: int, pause: Pause) -> None:
+        while await pause():
             with suppress(RequestFailed):
                 await self._send(client, [next(self._values) for _ in range(batch_size)])
 
@@ -240,9 +239,9 @@ class QueueUsers:
         bodies = [b"%d" % value for value in values]
         await client.request("publish", lambda link: link.publish(bodies), values=values)
 
-    async def declare(self, pause_s: float) -> None:
+    async def declare(self, pause: Pause) -> None:
         client = self._new_client(BYSTANDER)
-        while await self.around.pause(pause_s):
+        while await pause():
             with suppress(RequestFailed):
                 await self._declare_and_delete(client)
 

@@ -38,13 +38,17 @@ LINKS = {
     "mqtt": links.Mqtt,
 }
 _PUBLISH_PAUSE_S = 0.6
-_DECLARE_PAUSE_S = 2.0
+_DECLARE_PAUSE_S = 3.0
 _INSPECTION_PAUSE_S = 0.7
+_IMPORT_BATCHES = 4
+_IMPORT_BATCH_MESSAGES = 150
 _RETURN_S_MAX = 70.0  # This outlasts every default lease.
 
 
 def prepare_required(world, random):
     cluster = world.cluster
+    if random.random() < 0.6:  # Workers triple the cost of a seed.
+        cluster.workers = 1
     check_logins(cluster)
     http_ports.install(cluster, world.patch)
     host = replace(cluster.options.host, dead_after_ms=HostOptions().dead_after_ms)
@@ -150,24 +154,34 @@ class _Day:
         self._judge()
 
     def _activities(self):
-        random = self._random
+        random, pause = self._random, self._around.pause
         for queue in self._bystanders.values():
-            yield queue.publish(_PUBLISH_PAUSE_S)
-            yield queue.declare(_DECLARE_PAUSE_S)
+            yield queue.publish(partial(pause, _PUBLISH_PAUSE_S))
+            yield queue.declare(partial(pause, _DECLARE_PAUSE_S))
         imported = random.choice(list(LINKS))
-        yield self._bystanders[imported].publish_in_bulk(150, pause_s=1.0)
-        yield self._slow.publish_in_bulk(30, pause_s=1.0)
+        yield self._import_into(self._bystanders[imported])
+        yield self._slow.publish_in_bulk(30, partial(pause, 1.0))
         limited = random.choice([name for name, link in LINKS.items() if link.takes_token])
         as_limited = self._link_type(limited, token=self._token)
-        yield self._bystanders[limited].publish_in_bulk(20, 0.5, as_limited)
+        yield self._bystanders[limited].publish_in_bulk(20, partial(pause, 0.5), as_limited)
         yield self._exceed_a_namespace()
-        yield self._check_health()
+        yield self._watch_health()
         yield self._check_listings()
         self._world.context.append(f"an import over {imported}, and a quota over {limited}")
         if random.random() < 0.3:
             yield self._schedule_a_message()
         if random.random() < 0.3:
             yield self._keep_busy()
+
+    async def _import_into(self, queue):
+        """Sends batches without a pause."""
+        batches = iter(range(_IMPORT_BATCHES))
+
+        async def has_more():
+            return next(batches, None) is not None
+
+        await asyncio.sleep(self._random.uniform(0.1, 1.5))
+        await queue.publish_in_bulk(_IMPORT_BATCH_MESSAGES, has_more)
 
     async def _exceed_a_namespace(self):
         while await self._around.pause(_DECLARE_PAUSE_S):
@@ -191,15 +205,12 @@ class _Day:
 
     async def _restart_nodes(self):
         random = self._random
-        for machine in random.sample(list(self._cluster.machines.values()), 2):
-            await asyncio.sleep(random.uniform(0.8, 1.5))
-            await self._around.announce_stop()
-            self._are_all_running = False
-            self._restarts += 1
-            self._note(machine, "stops")
-            await machine.stop()
+        machines = list(self._cluster.machines.values())
+        for machine in random.sample(machines, random.choice([1, 1, 1, 2])):
+            await asyncio.sleep(random.uniform(0.6, 1.2))
+            await self._stop(machine)
             self._note(machine, "has stopped")
-            await asyncio.sleep(random.choice([0.3, 1.0, 3.5]))
+            await asyncio.sleep(random.choices([0.3, 1.0, 3.5], [6, 3, 1])[0])
             machine.start()
             self._note(machine, "starts")
             for worker in machine.workers:
@@ -207,7 +218,25 @@ class _Day:
             self._note(machine, "is ready")
             self._are_all_running = True
             self._world.facts["planned restart"] += 1
-        await asyncio.sleep(1.0)
+            await self._check_health()
+        await asyncio.sleep(0.8)
+
+    async def _stop(self, machine):
+        """Keeps messages on their way to the consumers of this node until it has stopped."""
+
+        async def is_connected(queue):
+            await asyncio.sleep(self._random.uniform(0.0, 0.01))
+            return any(one.is_up and one.node_id == queue.consumer.node_id for one in workers)
+
+        workers = machine.workers
+        async with TaskGroup("stop") as tasks:
+            for queue in self._bystanders.values():
+                tasks.start(queue.publish(partial(is_connected, queue)), name=queue.name)
+            await self._around.announce_stop()
+            self._are_all_running = False
+            self._restarts += 1
+            self._note(machine, "stops")
+            await machine.stop()
 
     def _note(self, machine, text):
         self._world.context.append(f"{now():.3f} node {machine.first.node_id} {text}")
@@ -222,29 +251,34 @@ class _Day:
         while await member.readiness.check():  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
-    async def _check_health(self):
-        client = self._world.client
+    async def _watch_health(self):
         while await self._around.pause(_INSPECTION_PAUSE_S):
-            if not self._are_all_running:
-                continue
-            restarts = self._restarts
-            seen = await client.admin.get_cluster()
-            found = problems_of(seen) + warnings_of(seen) + await resource_warnings(client, seen)
-            if restarts == self._restarts:
-                self._report(HEALTH, "; ".join(found))
+            if self._are_all_running:
+                await self._check_health()
+
+    async def _check_health(self):
+        client, restarts = self._world.client, self._restarts
+        seen = await client.admin.get_cluster()
+        found = problems_of(seen) + warnings_of(seen) + await resource_warnings(client, seen)
+        if restarts == self._restarts:
+            self._report(HEALTH, "; ".join(found))
 
     async def _check_listings(self):
         """Every queue keeps its majority, so none is down even while a node is."""
         while await self._around.pause(_INSPECTION_PAUSE_S):
             node = self._random.choice(list(filter(links.is_serving, self._cluster.nodes.values())))
             run = self._around.run_of(node.node_id)
+            restarts = self._restarts if self._are_all_running else None
             try:
                 listed = await node.http.call(self._cluster.new_peer(), "GET /api/queues")
             except (ConnectionError, http_ports.HttpFailure):
                 if run == self._around.run_of(node.node_id):
                     raise
                 continue
-            down = [one["name"] for one in listed if one.get("state") == "down"]
+            # An exclusive queue ends with its node.
+            is_calm = restarts == self._restarts
+            healthy = [one for one in listed if is_calm or not one["exclusive"]]
+            down = [one["name"] for one in healthy if one.get("state") == "down"]
             self._report(LISTING, f"node {node.node_id} lists {down} as down" if down else "")
 
     def _report(self, function, complaint):
