@@ -405,6 +405,10 @@ class Cluster:
         """Asks the node that leads the group to transfer it to `to_node`. Raises PeerError."""
         await self.driver.ask_transfer(from_node, group_id, to_node)
 
+    def start_first_election(self, group: Group, preferred_nodes: tuple[int, ...]) -> None:
+        """Makes the replica of a new group campaign as soon as none of these nodes may lead."""
+        self.host.start_first_election(group, preferred_nodes)
+
     def may_lead(self, node_id: int) -> bool:
         """Returns whether leaderships may be transferred to the node."""
         return self.host.may_lead(node_id)

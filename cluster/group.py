@@ -120,6 +120,8 @@ class Group:
         self.gate: Callable[[bytes], None] | None = None  # may refuse a proposal by raising
         self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
         self.refused_index = 0  # the last entry rejected because of this node's disk
+        # In a new group, this replica campaigns as soon as none of these nodes may lead.
+        self.preferred_nodes: tuple[int, ...] | None = None
         self.failure: BaseException | None = None
         self._proposals = Proposals(self.core)
         self._readers: dict[asyncio.Future[int], None] = {}  # all waiting reads, confirmed or not
@@ -339,10 +341,6 @@ class Group:
         """Becomes the only voter, on an operator's order (recovery.py). Raises ChangeRefused."""
         self.core.go_on_alone()
         self._request_turn(self)
-
-    def expect_leader(self) -> None:
-        """Delays campaigning in a new group, whose first leader is another replica."""
-        self.core.expect_leader()
 
     def tick(self) -> bool:
         """Catches up on deferred work. Returns whether it has added to the engine's open batch.

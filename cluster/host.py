@@ -273,6 +273,25 @@ class Host:
             return not self._outbox.avoids_leadership
         return self.peers.may_lead(node_id)
 
+    def start_first_election(self, group: Group, preferred_nodes: tuple[int, ...]) -> None:
+        """Gives a new group a leader without waiting for an election timeout.
+
+        The local replica leaves that to `preferred_nodes` for as long as one of them may lead.
+        """
+        group.preferred_nodes = preferred_nodes
+        if any(map(self.may_lead, preferred_nodes)):
+            group.core.expect_leader()
+        self._continue_first_election(group)
+
+    def _continue_first_election(self, group: Group) -> None:
+        if group.preferred_nodes is None:
+            return
+        if group.core.leader_id:
+            group.preferred_nodes = None
+        elif self.may_lead(self.node_id) and not any(map(self.may_lead, group.preferred_nodes)):
+            group.preferred_nodes = None
+            group.campaign()
+
     def set_disk_full(self, disk_full: bool, reserve_bytes: int = 0) -> None:
         """Sets whether this node rejects records. Peers learn it from the next NodeBeat."""
         self.peers.set_full(self.node_id, disk_full, reserve_bytes)
@@ -519,6 +538,7 @@ class Host:
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
+        self._continue_first_election(group)
         if group.tick():
             self._open_bytes += ROW_BYTES
         if self._ticks % _LAGGARD_TICKS == 0:

@@ -22,6 +22,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import takewhile
 from itertools import chain
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
@@ -186,14 +187,8 @@ class ReplicaReconciler:
             self._start_first_election(row, group)
 
     def _start_first_election(self, row: CatalogGroup, group: Group) -> None:
-        """Elects the preferred replica of a new group without waiting for an election timeout."""
-        preferred_id = row.desired[0]
-        if not self._cluster.may_lead(row.node_of(preferred_id)):
-            return
-        if group.replica_id == preferred_id:
-            group.campaign()
-        else:
-            group.expect_leader()
+        preferred = takewhile(lambda replica_id: replica_id != group.replica_id, row.desired)
+        self._cluster.start_first_election(group, tuple(map(row.node_of, preferred)))
 
     # --- filling a new replica before it opens ---------------------------------------------------
 
