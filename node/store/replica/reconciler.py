@@ -22,8 +22,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import takewhile
-from itertools import chain
+from itertools import chain, takewhile
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup

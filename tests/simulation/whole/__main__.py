@@ -13,7 +13,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.simulation.__main__ import seeds_of
-from tests.simulation.whole import admin_calls, features, pairs
+from tests.simulation.whole import admin_calls, pairs
 from tests.simulation.whole.mutants import MUTANTS
 from tests.simulation.whole.run import first_detection, run_seed
 
@@ -64,9 +64,10 @@ def _print_coverage(reached_pairs, totals):
     possible = pairs.possible()
     reached = possible & reached_pairs
     print(f"\n{len(reached)} of {len(possible)} pairs of features have acted on one resource")
-    for name in features.names():
+    names = {name for pair in possible for name in pair}
+    for name in sorted(names):
         met = {other for pair in reached if name in pair for other in pair} - {name}
-        missed = set(features.names()) - met - {name}
+        missed = names - met - {name}
         label, shown = ("only", met) if len(met) < len(missed) else ("all but", missed)
         print(f"{len(met):6}  {name}: {label} {' '.join(sorted(shown)) or 'itself'}")
     for pair, reason in pairs.IMPOSSIBLE.items():

@@ -35,6 +35,7 @@ NODE_WIDE = {
     "workers": ("several workers",),
 }
 IMPOSSIBLE = {("group_shares", "upgrades"): "a restart redistributes the message groups"}
+ALONE = ("ordinary_day",)  # It allows no fault, so no ordinary seed includes it.
 # These are too costly or too demanding to meet each other by chance.
 _RARE = (
     *("added_nodes", "group_shares", "kafka_members", "mirrors", "moving_in", "mqtt"),
@@ -91,4 +92,5 @@ def _uses(ledger):
 
 
 def possible():
-    return set(combinations(features.names(), 2)) - set(IMPOSSIBLE)
+    mixing = [name for name in features.names() if name not in ALONE]
+    return set(combinations(mixing, 2)) - set(IMPOSSIBLE)

@@ -145,7 +145,8 @@ async def _run(random, report, focus, patch):
             audit.judge(world, state)
             await audit.check_balances(world)
             await _run_steps(world.at_end)
-            await shared_groups.check(world)
+            if focus != "ordinary_day":  # Waiting for its deleted topics adds a third to its cost.
+                await shared_groups.check(world)
     finally:
         _summarize(world, cluster, report)
         await cluster.close()

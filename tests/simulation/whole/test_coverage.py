@@ -32,7 +32,7 @@ def test_seeds_call_every_rpc_that_is_listed_as_played():
 def test_every_feature_counts_in_the_pairs():
     sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("*.py"))
     reporting = re.findall(r'acted_on\("(\w+)"', sources)
-    assert {*pairs.CLIENTS, *pairs.NODE_WIDE, *reporting} == set(features.names())
+    assert {*pairs.CLIENTS, *pairs.NODE_WIDE, *pairs.ALONE, *reporting} == set(features.names())
 
 
 def test_a_pair_is_reached_only_if_both_features_have_acted_on_one_resource():

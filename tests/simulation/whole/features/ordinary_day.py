@@ -115,7 +115,6 @@ class _Day:
         self._slow = self._new_queue(f"slow-{protocol}", protocol, job_s=0.05)
         self._queues = [*self._bystanders.values(), self._slow]
         await asyncio.gather(*(queue.create() for queue in self._queues))
-        self._world.acted_on("ordinary_day", *self._bystanders)
         self._token = await self._set_quotas()
 
     def _new_queue(self, name, protocol, **options):
@@ -245,9 +244,8 @@ class _Day:
         """Waits for the conditions of `/readyz`."""
         await worker.starting
         member = worker.broker.cluster
-        await self._cluster.until(
-            lambda: member.leader_of(CONTROLLER_GROUP_ID) and member.follows_controller, "controller"
-        )
+        await self._cluster.until(lambda: member.leader_of(CONTROLLER_GROUP_ID), "controller")
+        await self._cluster.until(lambda: member.follows_controller, "catalog updates")
         while await member.readiness.check():  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 

@@ -1,4 +1,4 @@
-"""Implements `jepsen.clients.bystanders.BystanderLink` with the simulated client of each protocol."""
+"""Implements `jepsen.clients.bystanders.BystanderLink` with each simulated client."""
 
 import asyncio
 from functools import partial
