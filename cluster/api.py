@@ -66,6 +66,7 @@ from cluster.readiness import Readiness
 from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
+from cluster.running_clock import RunningClock
 from cluster.space import Claim, NotEnoughSpace, Purpose, SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
@@ -518,7 +519,7 @@ class Cluster:
         return self.host.options.dead_after_ms
 
     @property
-    def running_clock(self) -> Clock:
+    def running_clock(self) -> RunningClock:
         """A clock whose monotonic time excludes pauses of this process."""
         return self.host.running_clock
 

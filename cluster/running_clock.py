@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
 from cluster.interfaces import Clock
 
 _STALL_TICKS = 5  # a busy event loop is delayed by less than this, so it loses no time
+_ROUNDING_MS = 1  # the event loop's timers may fire so much too early
+
+
+class Cancellable(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Timers(Protocol):
+    """The part of an event loop that a RunningClock can replace."""
+
+    def time(self) -> float: ...
+
+    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Cancellable: ...
 
 
 class RunningClock:
     """A Clock whose monotonic time stops while the process is paused.
 
     Consumers cannot reach a paused leader to extend their leases, so a pause must not count against
-    them, just as time without a leader does not. The owner calls `tick` every `tick_ms`.
+    them, just as time without a leader does not. The same holds for every timeout that blames a
+    client for its silence. The owner calls `tick` every `tick_ms`.
     """
 
     def __init__(self, clock: Clock, *, tick_ms: int) -> None:
@@ -25,6 +43,37 @@ class RunningClock:
         # The bound applies here too, because other timers may fire before the tick after a pause.
         return self._ran_ms + min(self._clock.monotonic_ms() - self._ticked_at_ms, self._gap_ms_max)
 
+    def time(self) -> float:
+        """Returns the monotonic time in seconds. It cannot be compared with the event loop's."""
+        return self.monotonic_ms() / 1000
+
+    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Cancellable:
+        """Calls back when the process has run for so long."""
+        return _RunningTimer(self, delay_s, callback)
+
     def tick(self) -> None:
         before_ms, self._ticked_at_ms = self._ticked_at_ms, self._clock.monotonic_ms()
         self._ran_ms += min(self._ticked_at_ms - before_ms, self._gap_ms_max)
+
+
+class _RunningTimer:
+    """Leaves the callback to the event loop's handle, which drops it when it is cancelled."""
+
+    __slots__ = ("_clock", "_due_ms", "_handle")
+
+    def __init__(self, clock: RunningClock, delay_s: float, callback: Callable[[], object]) -> None:
+        self._clock = clock
+        self._due_ms = clock.monotonic_ms() + int(delay_s * 1000)
+        self._handle = asyncio.get_running_loop().call_later(delay_s, self._fire, callback)
+
+    def cancel(self) -> None:
+        self._handle.cancel()
+
+    def _fire(self, callback: Callable[[], object]) -> None:
+        self._handle.cancel()  # This ends a reference cycle.
+        left_ms = self._due_ms - self._clock.monotonic_ms()
+        if left_ms > _ROUNDING_MS:
+            loop = asyncio.get_running_loop()
+            self._handle = loop.call_later(left_ms / 1000, self._fire, callback)
+        else:
+            callback()

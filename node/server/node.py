@@ -396,6 +396,7 @@ class Node:
             on_failure=self._task_failed,
             certificate_expires_at_ms=self._certificate_expires_at_ms,
             turns=self._turns,
+            running_clock=broker.cluster.running_clock,
         )
 
     def _certificate_expires_at_ms(self) -> int | None:

@@ -48,6 +48,7 @@ def server_parts(node, broker, **settings):
         wall_ms=node.clock.wall_ms,
         random_bytes=node.cluster.random.randbytes,
         on_failure=task_failed,
+        running_clock=broker.cluster.running_clock,
     )
 
 

@@ -7,7 +7,7 @@ the cluster; a connection that has lost it must neither publish nor deliver.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
@@ -49,7 +49,7 @@ def _refusal(loss: Loss) -> RequestRefused:
 
 
 def _check_held(claim: Claim) -> None:
-    """After a pause of the process, input may precede the timer that ends the claim."""
+    """A command that has begun cannot be deferred, so a lease that is in doubt ends it."""
     if not claim.is_held:
         raise _refusal(claim.loss)
 
@@ -167,6 +167,11 @@ class MqttClient:
         """Continues with newer credentials of the same user."""
         self._access.renew(context)
 
+    def defers(self, resume: Callable[[], None]) -> bool:
+        """Returns True if input has to wait, because the client id may have been lost during a
+        pause of the process. Either `resume` or the receiver's `lose` is called later."""
+        return self._claim.lease.defers(resume)
+
     def check_held(self) -> None:
         _check_held(self._claim)
 
@@ -241,7 +246,10 @@ class MqttClient:
     # --- messages to the client
 
     def next_delivery(self, now_ms: int) -> Delivery | None:
-        delivery = self._deliveries.take(now_ms) if self._claim.is_held else None
+        if not self._claim.is_held:
+            self.defers(self._receiver.wake)
+            return None
+        delivery = self._deliveries.take(now_ms)
         if delivery is not None and delivery.message is not None:
             self._access.context.client.delivered += 1
             self._counts.sent_messages += 1

@@ -37,7 +37,7 @@ class SessionLiveness:
 
     find_keys: Callable[[], TimeoutKeys | None]
     fall_back: Callable[[], None]
-    heard_at: float | None  # loop time; None if the consumer is this node itself
+    heard_at: float | None  # running time; None if the consumer is this node itself
     keys: TimeoutKeys | None = None
     has_ended: bool = False
     fallback_round: int = 0  # limits it to one fallback per round, however many leaders it has
@@ -66,7 +66,7 @@ class NodeHeartbeats:
         self._are_keys_outdated = False
         self._alterations = 0
         self._round = 0
-        self._now = asyncio.get_running_loop().time
+        self._now = router.running_clock.time
         router.watch_leaders(self._leader_changed)
         tasks.start(self._run(), name="consumer heartbeats")
 
@@ -85,24 +85,13 @@ class NodeHeartbeats:
 
     async def _run(self) -> None:
         while await self._has_sessions.wait():
-            due_at = self._now() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
-            late_s = self._now() - due_at
-            if late_s > HEARTBEAT_S:
-                self._discount_pause(late_s)
             due, self.due = self.due, {}
             async for function in PacedItems(due, _SESSIONS_PER_TURN):
                 function()
             await self._send_all()
             if not self._sessions:
                 self._has_sessions.clear()
-
-    def _discount_pause(self, pause_s: float) -> None:
-        """Keeps a pause of this process from counting as the silence of its consumers."""
-        now = self._now()
-        for session in self._sessions:
-            if session.heard_at is not None:
-                session.heard_at = min(now, session.heard_at + pause_s)
 
     async def _send_all(self) -> None:
         self._round += 1

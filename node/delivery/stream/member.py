@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from node.base.rpc.errors import RequestRefused
 from node.delivery.consumer_stream import ConsumerStream, SessionRequest
 from node.delivery.liveness.heartbeats import SessionLiveness
@@ -46,7 +44,7 @@ class StreamMember:
     def silent_ms(self) -> int:
         """Returns the time since the consumer's last request."""
         assert self._liveness.heard_at is not None
-        return int((asyncio.get_running_loop().time() - self._liveness.heard_at) * 1000)
+        return int((self.router.running_clock.time() - self._liveness.heard_at) * 1000)
 
     def invalidate_heartbeat_keys(self) -> None:
         """Makes the node's next heartbeat ask again which timeouts it renews for this session."""

@@ -51,7 +51,7 @@ class StreamSession(ConsumerSession):
         super().__init__(request, stream, router)
         self._positions = positions
         self._heartbeats = heartbeats
-        now = asyncio.get_running_loop().time()
+        now = router.running_clock.time()
         self._liveness = SessionLiveness(self._heartbeat_keys, self._contact_leaders, heard_at=now)
         self._member = StreamMember(request, stream, router, owners, self._liveness)
         self._feed = feed
@@ -79,7 +79,7 @@ class StreamSession(ConsumerSession):
     ) -> None:
         try:
             async for request in requests:
-                self._liveness.heard_at = asyncio.get_running_loop().time()
+                self._liveness.heard_at = self._router.running_clock.time()
                 match request.WhichOneof("command"):
                     case "commit":
                         await self._commits.add(request.commit)

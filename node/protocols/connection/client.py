@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import cast
 
+from cluster.running_clock import Cancellable
 from cluster.tls_stream import TlsStream
 from node.api.admin.connections.calls import LiveConnection, TrafficCounts
 from node.api.auth.credentials import Origin
@@ -45,7 +46,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         self.is_lost = False
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parser = parser
-        self._deadline: asyncio.TimerHandle | None = None
+        self._deadline: Cancellable | None = None
 
     @property
     def user(self) -> str:
@@ -161,7 +162,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
     def set_deadline(self, delay_s: float, on_expiry: Callable[[], None]) -> None:
         """Replaces the timer that limits the current phase, such as the login."""
         self.clear_deadline()
-        self._deadline = asyncio.get_running_loop().call_later(delay_s, on_expiry)
+        self._deadline = self.server.node.running_clock.call_later(delay_s, on_expiry)
 
     def expect_login(self, within_s: float) -> None:
         """Sets a deadline that affects only a client which has to send credentials."""

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple, cast
 
+from cluster.running_clock import Cancellable, Timers
 from cluster.tls_stream import TlsStream
 from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
 
@@ -39,6 +40,7 @@ class Listener:
         port: Port,
         *,
         idle_s: float,
+        clock: Timers | None = None,
         plaintext_refusal: bytes = b"",
         on_count: Callable[[int], object] = lambda _: None,
     ) -> None:
@@ -55,9 +57,10 @@ class Listener:
         self._is_shared = port.is_shared
         self._plaintext_refusal = plaintext_refusal
         self._idle_s = idle_s
+        self._clock = clock
         self._servers: list[asyncio.Server] = []
         self._open: dict[asyncio.Transport, None] = {}
-        self._idle: dict[asyncio.Transport, asyncio.TimerHandle] = {}  # longest idle first
+        self._idle: dict[asyncio.Transport, Cancellable] = {}  # longest idle first
 
     async def start(self, endpoint: str) -> None:
         """Raises OSError if it cannot listen on `endpoint`, which is `host:port`."""
@@ -97,8 +100,8 @@ class Listener:
 
     def mark_idle(self, transport: asyncio.Transport) -> None:
         if transport in self._open:
-            loop = asyncio.get_running_loop()
-            self._idle[transport] = loop.call_later(self._idle_s, self._abort, transport)
+            clock: Timers = self._clock or asyncio.get_running_loop()
+            self._idle[transport] = clock.call_later(self._idle_s, partial(self._abort, transport))
 
     def restart_idle_time(self, transport: asyncio.Transport) -> None:
         if transport in self._idle:

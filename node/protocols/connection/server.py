@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from cluster.running_clock import Timers
 from cluster.tasks import FailureReader, TaskGroup
 from node.api.broker import BrokerApi
 from node.base.config import NodeConfig
@@ -40,6 +41,8 @@ class ServerParts:
     on_failure: FailureReader
     certificate_expires_at_ms: Callable[[], int | None] = lambda: None  # None without TLS
     turns: InputTurns = field(default_factory=InputTurns)
+    # This measures the timeouts of clients, which cannot be heard while the process is paused.
+    running_clock: Timers = field(default_factory=asyncio.get_running_loop)
     sending: SendingBudget = field(init=False)
 
     def __post_init__(self) -> None:
@@ -80,6 +83,7 @@ class ProtocolServer:
             self.new_connection,
             port,
             idle_s=idle_s,
+            clock=node.running_clock,
             on_count=partial(setattr, self.counted, "connections"),
         )
         # A connection stays here after its socket has closed, until its work has ended.

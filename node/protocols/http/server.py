@@ -61,6 +61,7 @@ class HttpServer:
             port,
             plaintext_refusal=TLS_REQUIRED,
             idle_s=idle_ms / 1000,
+            clock=node.running_clock,
             on_count=on_count,
         )
         own_hosts = (endpoint.rpartition(":")[0] for endpoint in (config.advertise, *endpoints))

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 from math import inf
 
+from cluster.running_clock import Timers
 from node.api.admin.connections.calls import ConsumerState
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
@@ -33,8 +35,6 @@ _DECODED_AHEAD_MAX = 128  # steps before each search for a ping
 _FIELD_BYTES_PER_STEP = 16  # Apart from a message, a packet can have a field for every few bytes.
 _JOINED_BYTES_MAX = 8 << 10  # of the SUBSCRIBE packets that are executed together
 _KIND_NAMES = {kind.value: kind.name for kind in Kind}
-
-_LATE_S = 0.25  # A keep-alive timer that fires this late indicates a stall of the node.
 
 
 class MqttConnection(PhasedConnection):
@@ -77,7 +77,8 @@ class MqttConnection(PhasedConnection):
         self._session = self._conversation.session
         self._packets.bytes_max = self.server.node.config.mqtt_packet_bytes_max
         if interval_s := self._conversation.keep_alive_s:
-            self._keep_alive = KeepAlive(interval_s, self._is_held_up, self._on_silence)
+            clock = self.server.node.running_clock
+            self._keep_alive = KeepAlive(clock, interval_s, self._is_held_up, self._on_silence)
         self.wake()
 
     def take_subscribes(self) -> list[Subscribe]:
@@ -142,7 +143,7 @@ class MqttConnection(PhasedConnection):
 
     def data_received(self, data: bytes) -> None:
         if self._keep_alive is not None:
-            self._keep_alive.heard_at = asyncio.get_running_loop().time()
+            self._keep_alive.heard_at = self._keep_alive.clock.time()
         super().data_received(data)
 
     def resume_output(self) -> None:
@@ -155,6 +156,12 @@ class MqttConnection(PhasedConnection):
 
     def _awaits_answers(self, count: int) -> bool:
         return self._session is not None and len(self._session.answers) >= count
+
+    def _take_commands(self) -> bool:
+        session = self._session
+        if session is not None and session.client.defers(self.advance_soon):
+            return True
+        return super()._take_commands()
 
     def _start_next(self) -> bool:
         if (packet := self._packets.next_packet()) is None:
@@ -196,6 +203,8 @@ class MqttConnection(PhasedConnection):
         assert self._session is not None
         self._ping_search = None
         if not self.is_taking or self.is_lost or self._has_eof or self._has_much_unread():
+            return
+        if self._session.client.defers(self.advance_soon):
             return
         try:
             has_more = all(self._decode_ahead() for _ in range(_DECODED_AHEAD_MAX))
@@ -328,17 +337,22 @@ class KeepAlive:
 
     __slots__ = (
         *("_excused_at", "_is_excused", "_on_silence", "_presumed_at", "_silence_s", "_timer"),
-        "heard_at",
+        *("clock", "heard_at"),
     )
 
     def __init__(
-        self, interval_s: int, is_excused: Callable[[], bool], on_silence: Callable[[], None]
+        self,
+        clock: Timers,
+        interval_s: int,
+        is_excused: Callable[[], bool],
+        on_silence: Callable[[], None],
     ) -> None:
         """`is_excused` returns whether it is the node that keeps the client from being heard."""
         self._silence_s = interval_s * 1.5
         self._is_excused = is_excused
         self._on_silence = on_silence
-        self.heard_at = asyncio.get_running_loop().time()
+        self.clock = clock
+        self.heard_at = clock.time()
         self._excused_at = self.heard_at
         self._presumed_at = self.heard_at
         self._check_at(self.heard_at + self._silence_s)
@@ -348,7 +362,7 @@ class KeepAlive:
 
     def take_presumed_ping(self) -> bool:
         """Returns True once in each half interval without input."""
-        now = asyncio.get_running_loop().time()
+        now = self.clock.time()
         half_interval_s = self._silence_s / 3
         is_due = now >= max(self.heard_at, self._presumed_at) + half_interval_s
         if is_due:
@@ -356,16 +370,15 @@ class KeepAlive:
         return is_due
 
     def _check_at(self, due_at: float) -> None:
-        self._timer = asyncio.get_running_loop().call_at(due_at, self._check, due_at)
+        delay_s = due_at - self.clock.time()
+        self._timer = self.clock.call_later(delay_s, partial(self._check, due_at))
 
     def _check(self, due_at: float) -> None:
-        now = asyncio.get_running_loop().time()
+        now = self.clock.time()
         if self._is_excused():
             self._excused_at = now
         silent_at = max(self.heard_at, self._excused_at) + self._silence_s
         if silent_at > due_at:
-            self._check_at(max(silent_at, now + _LATE_S))
-        elif now > due_at + _LATE_S:  # After a stall of the node, input may be waiting.
-            self._check_at(now + _LATE_S)
+            self._check_at(silent_at)
         else:
             self._on_silence()

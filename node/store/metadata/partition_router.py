@@ -79,6 +79,7 @@ class PartitionRouter:
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.catalog = catalog
         self.node_id = cluster.node_id
+        self.running_clock = cluster.running_clock
         self._cluster = cluster
         self._replicas = replicas
         self.attention = replicas.attention

@@ -183,6 +183,7 @@ class QueueFetcher:
 
     def __post_init__(self) -> None:
         self._prefix = f"{sessions_of(self.caller)}@{self.pulls.router.node_id}.{self.nonce}."
+        self._lease_time = self.pulls.router.running_clock.time  # as the leaders count leases
         self._pull_count = 0  # Each pull has a session, whose id is the prefix and this count.
         self._first_queue = 0  # It rotates, so that a queue with a backlog starves no other.
         self._holding: dict[FetchSource, None] = {}  # those that may have unsettled records
@@ -215,7 +216,7 @@ class QueueFetcher:
         against the node's memory until the block ends. Failures are left in the sources."""
         loop = asyncio.get_running_loop()
         now = loop.time()
-        self._forget_expired(now)
+        self._forget_expired()
         held_ranges = sum(len(source.held) for source in self._holding)
         records = min(limits.records_max, RECORDS_MAX) if held_ranges < HELD_RANGES_MAX else 0
         with ExitStack() as joined:
@@ -233,7 +234,8 @@ class QueueFetcher:
                     break
         yield {}
 
-    def _forget_expired(self, now: float) -> None:
+    def _forget_expired(self) -> None:
+        now = self._lease_time()
         for source in self._holding:
             source.held.expire(now)
         self._holding = {one: None for one in self._holding if one.is_settling or one.held}
@@ -355,7 +357,7 @@ class QueueFetcher:
 
     def _hold(self, source: FetchSource, deliveries: Iterable[wire.Delivery]) -> int:
         """Remembers the leases, and returns the number of their records."""
-        until = asyncio.get_running_loop().time() + source.lease_ms / 1000
+        until = self._lease_time() + source.lease_ms / 1000
         records = 0
         for delivery in deliveries:
             self._holding[source] = None
@@ -418,7 +420,7 @@ class QueueFetcher:
         """
         if len(settlements) > RANGES_MAX:
             raise bad_request("settlements", f"have more than {RANGES_MAX} ranges")
-        source.held.expire(asyncio.get_running_loop().time())
+        source.held.expire(self._lease_time())
         if (taken := await in_turns(source.held.take(settlements))) is None:
             raise _not_held()
         if (settling := self._start(self._forward(source, taken), "settle")) is None:
@@ -439,7 +441,7 @@ class QueueFetcher:
         plan = SettlementPlan.of_request(source.partition, request, lambda _plan: None)
         await self.settling.forward(source.topic, plan, Deadline(_SETTLE_TIMEOUT_S))
         if plan.error is not None or request.extended:
-            renewed_until = asyncio.get_running_loop().time() + source.lease_ms / 1000
+            renewed_until = self._lease_time() + source.lease_ms / 1000
             for held, disposal in taken:
                 if disposal is Disposal.RENEW:
                     source.held.restore(held._replace(until=renewed_until))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -33,7 +32,7 @@ class SessionHeartbeats:
     is_shared: bool
 
     def __post_init__(self) -> None:
-        self._now = asyncio.get_running_loop().time
+        self._now = self.router.running_clock.time
         self._forwarded_at = self._now()
         self._unrelayed: list[ServedPartition] = []  # Their last heartbeat went only over a link.
         self._urgent_after_s = self.consumer.session_timeout_ms / 2000  # half of the timeout

@@ -43,8 +43,8 @@ class OffsetSettlement(NamedTuple):
 
 
 class HeldRange(NamedTuple):
-    """Describes consecutive records of one lease, which has certainly ended at loop time `until`.
-    Only the leader knows whether it has ended earlier."""
+    """Describes consecutive records of one lease, which has certainly ended at running time
+    `until`. Only the leader knows whether it has ended earlier."""
 
     first: int
     last: int

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Any, TypeVarTuple
 
 from cluster.api import NotLeader
+from cluster.running_clock import RunningClock
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import wait_at_most
 from node.base.work.runners import PacedItems
@@ -94,11 +95,13 @@ class _Lease:
 class CoordinatorTerm:
     """Serves one term of the leader. Its coroutines raise NotLeader once that has ended."""
 
-    def __init__(self, rows: CoordinatorRows, duties: Duties, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, rows: CoordinatorRows, duties: Duties, clock: RunningClock, wall_ms: Callable[[], int]
+    ) -> None:
         self.rows = rows
         self._duties = duties
         self._wall_ms = wall_ms
-        self._now = asyncio.get_running_loop().time
+        self._now = clock.time
         self._tasks = TaskGroup("duties")
         self._leases: dict[int, _Lease] = {}
         self._claims_by_key: dict[str, list[_Claim]] = {}  # by key, in the order of their epochs

@@ -6,6 +6,10 @@ claim or says that a later claim has won.
 
 A node that cannot renew the lease in time closes those connections by itself. The coordinator waits
 a little longer before it gives their client ids to others.
+
+Neither counts the time for which its process was paused, so a pause of all nodes ends no lease. A
+paused node cannot know whether the others went on. Its lease is then *in doubt*, and its
+connections stand still until the coordinator has renewed or denied it.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from cluster.running_clock import Cancellable
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.base.background.timing import QUICK_RETRY_S
@@ -82,8 +87,7 @@ class Claim:
 
     @property
     def is_held(self) -> bool:
-        """Whether the connection may use the client id. It also checks the clock, because a paused
-        process may handle input before the timer that ends its lease."""
+        """Whether the connection may use the client id. It may not while the lease is in doubt."""
         return self._state is _State.HELD and self.lease.is_valid
 
     def release(
@@ -128,7 +132,8 @@ class NodeLease:
         self._renewal = pb.MqttLeaseRequest(node_id=router.node_id, incarnation=incarnation)
         self._valid_until = -math.inf
         self._used_at = self._loop.time()
-        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._expiry_timer: Cancellable | None = None
+        self._deferred: dict[Callable[[], None], None] = {}  # to call when the doubt is over
         self._has_begun = asyncio.Event()  # set by the first renewal, or by `end`
         self._serial = 0  # of the latest claim
         self._sequence = 0  # of the latest request with changes
@@ -145,6 +150,13 @@ class NodeLease:
     @property
     def has_changes(self) -> bool:
         return bool(self._changes)
+
+    def defers(self, resume: Callable[[], None]) -> bool:
+        """Returns whether the lease is in doubt. If so, its renewal calls `resume`."""
+        is_in_doubt = self._loop.time() >= self._valid_until and not self.has_ended
+        if is_in_doubt:
+            self._deferred[resume] = None
+        return is_in_doubt
 
     async def claim(self, change: pb.MqttClaimChange, on_lost: Callable[[Loss], None]) -> Claim:
         """Waits for the grant. Raises LeaseEnded or RequestRefused."""
@@ -163,8 +175,7 @@ class NodeLease:
                 raise error
             if claim._state is _State.LOST:
                 raise _superseded()
-            if not self.is_valid:
-                self.end()
+            if self.has_ended:
                 raise LeaseEnded
             claim._state = _State.HELD
         except LeaseEnded:
@@ -195,11 +206,17 @@ class NodeLease:
         self._has_begun.set()
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
+        self._resume_deferred()
         for serial in self._grants:
             self._answer(serial, LeaseEnded())
         for claim in list(self._claims.values()):
             if claim._state is _State.HELD:
                 claim._lose(Loss.CUT_OFF)
+
+    def _resume_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, {}
+        for resume in deferred:
+            resume()
 
     def _cut_off(self) -> None:
         if self._claims and not self.has_ended:
@@ -225,24 +242,29 @@ class NodeLease:
             self.end()
 
     async def _renew(self) -> None:
+        running_clock = self._router.running_clock
         asked_at = self._loop.time()
+        ends_at = running_clock.time() + LEASE_S
         request = self._renewal
+        if self._valid_until < asked_at + _RENEWAL_TIMEOUT_S:
+            request.term = 0  # The leader must not hold the answer.
         response = await self._router.ask(
             self._group_id, self._operations.renew, request, Deadline(_RENEWAL_TIMEOUT_S)
         )
-        # After a gap, the leader may have given the client ids away.
-        had_gap = request.tenure and not self.is_valid
-        if self.has_ended or not response.tenure or had_gap:
+        if self.has_ended or not response.tenure:
             self._cut_off()
             return
+        if self._loop.time() >= asked_at + LEASE_S:
+            return  # The answer may date from before a pause, and proves nothing.
         request.tenure = response.tenure
         request.term = response.term
         request.position = response.position
         self._valid_until = asked_at + LEASE_S
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_timer = self._loop.call_at(self._valid_until, self._cut_off)
+        self._expiry_timer = running_clock.call_later(ends_at - running_clock.time(), self._cut_off)
         self._has_begun.set()
+        self._resume_deferred()
         for notice in response.notices:
             if (claim := self._claims.get(notice.serial)) is not None:
                 self._apply_notice(claim, notice.epoch)

@@ -205,9 +205,8 @@ class SessionOwners:
                 return term
             term.end()
         wall_ms = self._cluster.time.now_ms
-        term = CoordinatorTerm(
-            CoordinatorRows(self._router, local, wall_ms, self._tasks), self._duties, wall_ms
-        )
+        rows = CoordinatorRows(self._router, local, wall_ms, self._tasks)
+        term = CoordinatorTerm(rows, self._duties, self._cluster.running_clock, wall_ms)
         self._tasks.start(term.run(), name="mqtt coordinator")
         self._terms[local.group_id] = term
         return term

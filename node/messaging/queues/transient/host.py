@@ -6,6 +6,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Protocol
 
+from cluster.running_clock import Timers
 from node.base.counters import NodeCounters
 from node.messaging.queues.transient.budget import (
     TransientBudget,
@@ -35,6 +36,7 @@ class InMemoryQueueHost(Protocol):
     budget: TransientBudget
     spill: SpillStore
     counters: NodeCounters
+    running_clock: Timers
 
     def has_dead_letter_room(self, queue: TransientTarget, route: LetterRoute) -> bool:
         """Returns whether `dead_letter` can accept a message of any size."""

@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
+from cluster.running_clock import Cancellable
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import (
     NO_OPTIONS,
@@ -72,7 +73,7 @@ class InMemoryQueue:
         self._dead_letters = dead_letters
         self._dispatcher = dispatcher
         self._has_exclusive_consumer = False
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_timer: Cancellable | None = None
         self._retry_timers: dict[HeldMessage, asyncio.TimerHandle] = {}
         self._loop = asyncio.get_running_loop()
 
@@ -166,7 +167,8 @@ class InMemoryQueue:
             self._idle_timer = None
         idle_ms = self._settings.config.idle_expiry_ms
         if idle_ms and not self._dispatcher.consumers and not self.is_closed:
-            self._idle_timer = self._loop.call_later(idle_ms / 1000, self._close_if_idle)
+            clock = self._host.running_clock  # Nobody can use the queue while the node is paused.
+            self._idle_timer = clock.call_later(idle_ms / 1000, self._close_if_idle)
 
     def _close_if_idle(self) -> None:
         """A delayed message keeps the queue, and restarts the idle time when it is due."""

@@ -13,6 +13,7 @@ from functools import partial
 
 from cluster import features
 from cluster.api import Cluster, peer_method
+from cluster.running_clock import Timers
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
@@ -132,6 +133,7 @@ class TransientQueues:
         self.spill = SpillStore(spill_files, counters, tasks)
         self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
         self.counters = counters
+        self.running_clock: Timers = cluster.running_clock
         reports = TransientEvents(objects.catalog, events)
         self.report_drop = reports.dropped
         self.report_end = reports.ended

@@ -31,6 +31,7 @@ class RecordingHost:
         self.tasks = TaskGroup("host")
         self.files = SimSpillFiles()
         self.spill = SpillStore(self.files, self.counters, self.tasks)
+        self.running_clock = asyncio.get_running_loop()
         self.has_room = True
         self.dead = []
         self.queues = []
