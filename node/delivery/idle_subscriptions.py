@@ -26,6 +26,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
+from node.delivery.dead_letters.deletion_check import DeletionCheck
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.unused import expires_in_ms, reap
 from node.log.events.service import EventLog
@@ -107,6 +108,7 @@ class IdleSubscriptions:
     router: PartitionRouter
     access: CatalogAccess
     dispatchers: DispatcherRegistry
+    deletion_check: DeletionCheck
     events: EventLog
     tasks: TaskGroup
 
@@ -250,10 +252,10 @@ class IdleSubscriptions:
             has_expired = self._schedule(clock, wall_ms)
             # Inherited idle time comes from the wall clock, which cannot be trusted after a jump.
             if has_expired and not (has_jumped and clock.is_inherited):
-                expired[f"{clock.row.name} of {topic.name}"] = clock.row
+                expired[f"{clock.row.name} of {topic.name}"] = clock.row, digest
             elif self._must_store(mark, clock.row, topic):
                 marks.append(mark)
-        await reap("subscription", expired, lambda row: self._delete(topic, row))
+        await reap("subscription", expired, lambda one: self._delete(topic, *one))
         if marks:
             command = t.SetIdleMarks(marks=tuple(marks))
             await self.access.command(lambda: command, c.Done, Deadline(_ASK_TIMEOUT_S))
@@ -308,8 +310,9 @@ class IdleSubscriptions:
         is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
         return is_enabled and mark != stored and self._period_ms(row) > GRACE_MS
 
-    async def _delete(self, topic: Topic, row: Subscription) -> None:
-        """Deletes the subscription unless it was altered. Each partition then drops its own state.
+    async def _delete(self, topic: Topic, row: Subscription, digest: bytes) -> None:
+        """Deletes the subscription unless it was altered or used, or has dead letters. Each
+        partition then drops its own state.
 
         A policy also deletes the topic that was created for a named queue, unless others use that.
         """
@@ -326,6 +329,12 @@ class IdleSubscriptions:
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
         target = Target(catalog, topic, row)
+        if row.kind is SubscriptionKind.QUEUE:
+            if not await self.deletion_check.allows(target):
+                return
+            # A consumer may have come while the dead letters were leaving.
+            if await self._probe.digests(topic, [row], Deadline(_ASK_TIMEOUT_S)) != [digest]:
+                return
         async with self.events.deleting(target, target.idle_expiry(self._period_ms(row))):
             await self.access.command(command, c.Done, Deadline(_ASK_TIMEOUT_S))
         logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)

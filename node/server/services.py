@@ -363,6 +363,7 @@ class Services:
             router,
             self._access,
             leader,
+            self._consuming.deletion_check.allows,
             self._events,
             self._random,
             self._tasks,
@@ -481,6 +482,7 @@ class Services:
             steps=self._transactions.steps,
             read_ahead=self._reading.ahead,
             delete_unbound=self._routing.topology.delete_queue,
+            deletion_check=self._consuming.deletion_check,
             events=self._events,
             tasks=tasks,
         )

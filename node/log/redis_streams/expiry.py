@@ -6,7 +6,8 @@ then is its topic deleted. Requests wait meanwhile, and end as for any deleted t
     timer runs ──► due ──► open transactions end ──► EXPIRED is logged ──► topic is deleted
 
 A stream is *due* when its deadline has passed by the *confirmed* time, which lags after a forward
-jump of the clocks. A deadline is *undecided* while the transaction that set it is open.
+jump of the clocks. A deadline is *undecided* while the transaction that set it is open. A due
+stream stays usable while the dead letters of its groups wait.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from node.store.replica.local import LocalReplica
 from node.v1 import entries_pb2 as pb
 
 ChangeStream = Callable[[LocalReplica, pb.ChangeEntriesRequest], Awaitable[pb.EntryResult]]
+MayDelete = Callable[[Target], Awaitable[bool]]
 
 _DELETIONS_AT_ONCE = 128  # Those of shared topics share entries of the controller.
 _FAILURES = (RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown, LeaderNotReady)
@@ -61,12 +63,13 @@ _AWAIT_REMOVALS = peer_method("expiry.await", Empty, Empty)
 @dataclass(eq=False, repr=False)
 class StreamExpiry:
     """Has a timer for each stream with a deadline that this node leads. `change_entries` proposes
-    the changes that clients request."""
+    the changes that clients request. `may_delete` returns whether all dead letters have left."""
 
     _cluster: Cluster
     _router: PartitionRouter
     _access: CatalogAccess
     _change_entries: ChangeStream
+    _may_delete: MayDelete
     _events: EventLog
     _tasks: TaskGroup
 
@@ -74,6 +77,7 @@ class StreamExpiry:
         self._calls = self._cluster.calls
         self._timers: dict[int, asyncio.TimerHandle] = {}  # by group
         self._removing: set[int] = set()  # the groups for which `_remove` runs; they have no timer
+        self._spared: set[int] = set()  # the due groups whose dead letters wait
         self._deletions = asyncio.Semaphore(_DELETIONS_AT_ONCE)
         self._calls.serve(_AWAIT_REMOVALS, self._await_removals_here)
         # Every operation on entries or consumer groups checks the deadline first.
@@ -134,7 +138,7 @@ class StreamExpiry:
 
     def _refuse_if_due(self, local: LocalReplica) -> None:
         """Makes a request to an expired stream retry, until it is deleted or has a new deadline."""
-        if _is_due(local) and not self._is_read_only(local):
+        if _is_due(local) and not (self._is_read_only(local) or local.group_id in self._spared):
             self._review(local.group_id)
             raise LeaderNotReady("the key has expired, and is being deleted")
 
@@ -154,6 +158,8 @@ class StreamExpiry:
         if (timer := self._timers.pop(group_id, None)) is not None:
             timer.cancel()
         local = self._router.led_here(group_id, loads=False)
+        if local is None or not _is_due(local) or _has_expired(local):
+            self._spared.discard(group_id)
         if local is None or group_id in self._removing or self._is_read_only(local):
             return
         store = local.store
@@ -167,6 +173,9 @@ class StreamExpiry:
             return
         else:
             wait_s = _time_to_review_s(local, deadline_ms)
+        self._review_after(wait_s, group_id)
+
+    def _review_after(self, wait_s: float, group_id: int) -> None:
         loop = asyncio.get_running_loop()
         self._timers[group_id] = loop.call_later(wait_s, self._review, group_id)
 
@@ -175,7 +184,7 @@ class StreamExpiry:
             self._tasks.start(work, name="key expiry")
 
     async def _remove(self, local: LocalReplica) -> None:
-        """Takes steps until the topic is gone or the stream is no longer due."""
+        """Takes steps until the topic is gone, or the stream is no longer due or is spared."""
         failures = 0
         try:
             while topic := self._router.catalog.topic(local.topic):
@@ -186,25 +195,33 @@ class StreamExpiry:
                 except _FAILURES:
                     failures += 1
                     await asyncio.sleep(backoff_s(failures, RETRY_S, SLOW_RETRY_S))
+                if local.group_id in self._spared:
+                    self._review_after(SLOW_RETRY_S, local.group_id)
+                    return
         finally:
             self._removing.discard(local.group_id)
         if topic is not None:
             self._review(local.group_id)
 
     async def _try_removal(self, local: LocalReplica, topic: Topic) -> None:
-        """Takes the next step: awaiting transactions, logging the expiry, or deleting the topic."""
+        """Takes the next step: awaiting transactions or dead letters, logging the expiry, or
+        deleting the topic."""
         store = local.store
         expiry = store.machine.entries.expiry
-        if expiry.deadline_ms == EXPIRED:
+        deadline_ms = expiry.deadline_ms  # A client may change it during a wait.
+        target = Target(self._router.catalog, topic)
+        if deadline_ms == EXPIRED:
             deletion = DeleteTopic(topic_id=topic.topic_id)
-            target = Target(self._router.catalog, topic)
             event = target.event("KeyExpiry", "the time that a Redis client had set was up")
             async with self._deletions, self._events.deleting(target, event):
                 await self._access.submit(lambda: deletion, Done, Deadline(HOLD_S))
         elif expiry.undecided:
             await await_transactions(store, lambda: bool(expiry.undecided))
-        else:
-            await propose_change(local, pb.EntryChange(expire_ms=expiry.deadline_ms))
+        elif await self._may_delete(target):
+            self._spared.discard(local.group_id)
+            await propose_change(local, pb.EntryChange(expire_ms=deadline_ms))
+        elif _is_due(local) and not _has_expired(local):
+            self._spared.add(local.group_id)
 
 
 async def propose_change(local: LocalReplica, change: pb.EntryChange) -> pb.EntryResult:
@@ -229,6 +246,10 @@ def _time_to_deadline_ms(local: LocalReplica) -> float:
     if deadline_ms == NEVER:
         return inf
     return 0 if _is_due(local) else deadline_ms - local.store.confirmed_ms()
+
+
+def _has_expired(local: LocalReplica) -> bool:
+    return local.store.machine.entries.expiry.deadline_ms == EXPIRED
 
 
 def _is_due(local: LocalReplica) -> bool:

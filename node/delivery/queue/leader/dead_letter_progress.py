@@ -50,7 +50,10 @@ class DeadLetterProgress(LeaderPart):
         self._route = self._queue.dead_letters.route
 
     def may_be_in_transit(self, below_offset: int) -> bool:
-        """Returns whether records below the offset may be on their way to another queue."""
+        """Returns whether records below the offset may be on their way to another queue, or any
+        dead letter waits for its destination. No automatic deletion takes place meanwhile."""
+        if self.waiting_below:
+            return True
         if self._queue.settled.floor >= below_offset:
             return False  # All of them are settled.
         scheduler = self._scheduler

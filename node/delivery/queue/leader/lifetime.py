@@ -46,8 +46,8 @@ class Usage(Enum):
 class QueueLifetime(LeaderPart):
     """Measures idleness in the time that this leader has run, continuing from the QueueIdleMark.
 
-    Only the dead letters of messages that were stored when the queue became unused delay its
-    deletion. Otherwise a busy exchange would keep it for ever.
+    The dead letters of messages that were stored after the queue became unused delay its deletion
+    only if they cannot move. Otherwise a busy exchange would keep it for ever.
     """
 
     def __init__(

@@ -27,6 +27,7 @@ from node.base.background.timing import QUICK_RETRY_S, RETRY_S
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.delivery.dead_letters.deletion_check import DeletionCheck
 from node.log.events.service import EventLog
 from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.sessions.calls import SessionCalls, SessionContext
@@ -83,12 +84,14 @@ class PersistentSessions:
         steps: StepRunner,
         read_ahead: ReadAheadBudget,
         delete_unbound: DeleteUnbound,
+        deletion_check: DeletionCheck,
         events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._declarations = declarations
         self._delete_unbound = delete_unbound
+        self._deletion_check = deletion_check
         self._events = events
         self._leader = SessionLeader(
             cluster, router, self._delete_ended, tasks, publisher.pauses.lagging
@@ -145,7 +148,9 @@ class PersistentSessions:
                 change = pb.MqttSessionChange(epoch=epoch, open=opening)
                 if (session := await self._open(queue, change, receiver, deadline)) is not None:
                     return session
-                # The stored session has ended. The next attempt creates a new one.
+                # The stored session has ended. The next attempt creates a new one, so dead letters
+                # get a moment to leave, but cannot keep the client out.
+                await self._drain(queue)
                 describe = partial(_clean_start_event, user) if clean_start else self._expiry_event
                 await self._delete(queue, describe)
                 if not expiry_s:
@@ -287,6 +292,11 @@ class PersistentSessions:
         async with self._events.deleting(target, describe(target)):
             await self._delete_unbound(queue, delete, BrokerCall())
 
+    async def _drain(self, queue: NamedQueue) -> bool:
+        """Waits briefly for the queue's dead letters, and returns whether they have left."""
+        target = Target.of_subscription(self._router.catalog, queue.subscription_id)
+        return target is None or await self._deletion_check.allows(target)
+
     def _expiry_event(self, target: Target) -> StoredEvent:
         """Describes an expiry, whose cause is a policy if its limit is below the client's."""
         assert target.subscription is not None, "a session is a queue"
@@ -297,12 +307,14 @@ class PersistentSessions:
         return target.event("SessionExpiry", "the client was offline when its session expired")
 
     async def _delete_ended(self, number: int, subscription_id: str) -> None:
-        """Deletes the session in the topic with this number. An empty id matches any session."""
+        """Deletes the session in the topic with this number, unless it has dead letters. An empty
+        id matches any session."""
         topic = self._router.catalog.topic(number)
         if not topic:
             return
         for queue in list(self._declarations.directory.of_topic(topic.name)):
-            if client_id_of(queue) is not None and subscription_id in ("", queue.subscription_id):
+            is_meant = subscription_id in ("", queue.subscription_id)
+            if is_meant and client_id_of(queue) is not None and await self._drain(queue):
                 await self._delete(queue, self._expiry_event)
 
     async def _serve_push(self, push: pb.MqttPush) -> pb.MqttPushResults:

@@ -18,6 +18,7 @@ from node.base.accounts import account_message
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.deletion_check import DEAD_LETTERS_WAIT_S
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
@@ -40,7 +41,6 @@ from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
 
 _CATCH_UP_TIMEOUT_S = 1.0
-_DEAD_LETTERS_WAIT_S = 2.0  # before a deletion
 
 
 class BrokerCall:
@@ -274,4 +274,4 @@ async def _may_find_match(leader: QueueLeader, consumer: AttachedConsumer) -> bo
 async def _route_dead_letters(leader: QueueLeader) -> None:
     """Gives the present dead letters some time to leave, since they would go with the queue."""
     below = leader.queue.next_dead_letter
-    await wait_at_most(_DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved(below))
+    await wait_at_most(DEAD_LETTERS_WAIT_S, leader.dead_letters.until_moved(below))

@@ -1,0 +1,89 @@
+"""Makes automatic deletions wait for dead letters, which would be deleted with their queue.
+
+An expiry of a subscription, an MQTT session or a Redis key asks `DeletionCheck.allows` before its
+first irreversible step, and tries again later if the answer is no. A queue that its own leader
+deletes (queue/leader/lifetime.py) tests the same condition, `may_be_in_transit`, at every tick.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.wrappers_pb2 import BoolValue, StringValue
+
+from node.base.background.timing import QUICK_RETRY_S, poll_until, wait_at_most
+from node.base.rpc.call import HOLD_S, Deadline
+from node.base.rpc.errors import RequestRefused
+from node.base.rpc.fan_out import ask_each
+from node.delivery.queue.leader.leader_link import FindQueue
+from node.store.metadata.events.resources import Target
+from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.replica.local import LocalReplica
+
+DEAD_LETTERS_WAIT_S = 2.0  # A deletion gives dead letters this long to leave.
+
+
+class DeletionCheck:
+    """Asks the leaders of a resource's partitions, and answers for those that this node leads."""
+
+    def __init__(self, router: PartitionRouter, find_queue: FindQueue) -> None:
+        self._router = router
+        self._find_queue = find_queue
+        self._drain = router.offer("queue.drain_dead_letters", self._drain_here)
+
+    async def allows(self, target: Target) -> bool:
+        """Returns whether the dead letters of a subscription, or of all in a topic, have left.
+        Raises RequestRefused unless every partition answers."""
+        row = target.subscription
+        request = StringValue(value=row.subscription_id if row else "")
+        if not (queues := self._queues(target.topic.number, request.value)):
+            return True
+        deadline = Deadline(HOLD_S)
+
+        async def ask(group_id: int) -> bool:
+            try:
+                return (await self._router.ask(group_id, self._drain, request, deadline)).value
+            except RequestRefused as refused:
+                if refused.reason != "FEATURE_NOT_ENABLED":
+                    raise
+                return not any(map(self._has_target, queues))  # An earlier release cannot tell.
+
+        return all(await ask_each(target.topic.group_ids, ask))
+
+    def _queues(self, topic: int, subscription_id: str) -> list[Subscription]:
+        """Returns the queue that has the id, or without one all queues of the topic."""
+        catalog = self._router.catalog
+        if not subscription_id:
+            return catalog.queues_of(topic)
+        row = catalog.subscription_by_id(subscription_id)
+        return [row] if row and row.kind is SubscriptionKind.QUEUE else []
+
+    def _has_target(self, row: Subscription) -> bool:
+        return settings_with_policies(self._router.catalog, row).keeps_dead_letters
+
+    async def _drain_here(self, local: LocalReplica, request: StringValue) -> BoolValue:
+        await local.group.read_index()
+        deadline = Deadline(DEAD_LETTERS_WAIT_S)
+        for row in self._queues(local.topic, request.value):
+            if not await self._drain_queue(local, row, deadline):
+                return BoolValue(value=False)
+        return BoolValue(value=True)
+
+    async def _drain_queue(
+        self, local: LocalReplica, row: Subscription, deadline: Deadline
+    ) -> bool:
+        """Returns whether the dead letters of the present messages have left by the deadline."""
+        queue = local.store.machine.queues.get(row.subscription_id)
+        if queue is None or not (queue.dead_letters or self._has_target(row)):
+            return True
+        _, leader = self._find_queue(local.group_id, row.subscription_id)
+        letters = leader.dead_letters
+        end = local.store.machine.stable_offset
+
+        def is_decided() -> bool:
+            return bool(letters.waiting_below) or not letters.may_be_in_transit(end)
+
+        # A new leader may have yet to find the expired messages.
+        await wait_at_most(deadline.left_s(), leader.catch_up())
+        await poll_until(is_decided, QUICK_RETRY_S, deadline)
+        return not (leader.has_ended or letters.may_be_in_transit(end))

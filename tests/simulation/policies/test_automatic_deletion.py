@@ -1,0 +1,164 @@
+"""Tests that every automatic deletion waits for dead letters, and follows once they have left."""
+
+import asyncio
+
+import pytest
+
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import queues_pb2 as pb
+from tests.simulation.amqp.harness import with_amqp
+from tests.simulation.api.adapters import ANYONE, api_of, with_api
+from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.test_queue_limits import into
+from tests.simulation.matrix.clients import with_every_client
+from tests.simulation.mqtt.device import queue_of
+from tests.simulation.mqtt.harness import with_mqtt
+from tests.simulation.policies.harness import set_policy
+from tests.simulation.policies.test_every_protocol import each_kind
+from tests.simulation.redis.harness import with_redis
+from tests.simulation.shared.harness import restart_all
+
+pytestmark = pytest.mark.longer
+
+AT_LEAST_ONCE = {
+    "overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
+    "dead_letter_strategy": pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE,
+}
+
+
+def subscription_of(cluster, topic, name):
+    catalog = cluster.nodes[1].broker.catalog
+    found = catalog.topic_by_name(f"default/{topic}")
+    return found and catalog.subscription_by_name(found.number, name)
+
+
+async def assert_waits(cluster, topic, name, letters):
+    """The queue outlasts its expiry and a restart, until `dead` exists and has its letters."""
+    for _ in range(2):
+        await asyncio.sleep(25)
+        assert subscription_of(cluster, topic, name)
+        await restart_all(cluster)
+    dead = await declared(cluster, "dead")
+    await cluster.until(lambda: not subscription_of(cluster, topic, name), "the deletion")
+    assert sorted(await dead.values()) == letters
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+@with_api(nodes=1)
+async def test_a_declared_queue(cluster, *, partitions):
+    config = {"message_ttl_ms": 0, **AT_LEAST_ONCE, **into("dead")}
+    request = pb.DeclareQueueRequest(name="q", config=config, partitions=partitions)
+    await api_of(cluster).queues.declare_queue(request, ANYONE)
+    for value in numbers(5):
+        await Declared(cluster, "q").publish(value, key=value)
+    await set_policy(cluster, "^q$", idle_expiry_ms=5_000)
+    await assert_waits(cluster, "q", "queue", numbers(5))
+
+
+@with_api(nodes=1)
+async def test_a_plain_subscription(cluster):
+    api = api_of(cluster)
+    await api.admin.create_topic(admin.CreateTopicRequest(name="t"), ANYONE)
+    config = {"kind": "SUBSCRIPTION_KIND_QUEUE", "dead_letter_topic": "dead"}
+    config["idle_expiry_ms"] = 5_000
+    request = admin.CreateSubscriptionRequest(topic="t", name="queue", config=config)
+    await api.admin.create_subscription(request, ANYONE)
+    queue = Declared(cluster, "t")
+    await queue.publish(*numbers(5))
+    await queue.settle(await queue.get(5), dead_letter={})
+    await assert_waits(cluster, "t", "queue", numbers(5))
+
+
+@with_every_client
+async def test_the_queues_of_every_protocol(clients):
+    cluster = clients.cluster
+    queues = await each_kind(clients)
+    settings = {"message_ttl_ms": 0, "idle_expiry_ms": 5_000, **AT_LEAST_ONCE, **into("dead")}
+    await set_policy(cluster, "^q-", **settings)
+    for queue in queues:
+        await Declared(cluster, queue.topic).publish(queue.topic.encode())
+
+    def remaining():
+        return [one for one in queues if subscription_of(cluster, one.topic, one.subscription)]
+
+    await asyncio.sleep(25)
+    assert remaining() == queues
+    dead = await declared(cluster, "dead")
+    await cluster.until(lambda: not remaining(), "the deletions")
+    assert sorted(await dead.values()) == sorted(one.topic.encode() for one in queues)
+
+
+@with_redis(nodes=1)
+async def test_a_redis_key_stays_usable_beyond_its_deadline(cluster):
+    client = cluster.connect()
+    await client.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    await set_policy(cluster, "^s$", message_ttl_ms=0, **AT_LEAST_ONCE, **into("dead"))
+    await client.call("XADD", "s", "*", "f", "v")
+    await client.call("EXPIRE", "s", 2)
+    await asyncio.sleep(10)
+    assert await client.call("TTL", "s") == 0
+    await client.call("XADD", "s", "*", "f", "w")
+    dead = await declared(cluster, "dead")
+    await cluster.until(lambda: not subscription_of(cluster, "s", "g"), "the deletion")
+    assert (await client.call("EXISTS", "s"), len(await dead.values())) == (0, 2)
+
+
+@with_mqtt(nodes=1)
+async def test_an_mqtt_session(cluster):
+    await (await cluster.resume("device", session_expiry=5)).disconnect()
+    session = queue_of(cluster, "device")
+    topic = session.topic.removeprefix("default/")
+    config = {"dead_letter_topic": "dead"}
+    request = admin.AlterSubscriptionRequest(topic=topic, name="queue", config=config)
+    await api_of(cluster).admin.alter_subscription(request, ANYONE)
+    await set_policy(cluster, "^mqtt", length_max=0)
+    await Declared(cluster, topic).publish(*numbers(5), subject="t")
+    await assert_waits(cluster, topic, "queue", numbers(5))
+
+
+@with_api(nodes=1)
+async def test_a_later_letter_that_waits_keeps_an_unused_queue(cluster):
+    settings = {"message_ttl_ms": 0, "idle_expiry_ms": 1_000, "dead_letter_exchange": ""}
+    queue = await declared(cluster, **settings, **AT_LEAST_ONCE)
+    await queue.publish(b"0", subject="first")
+    await asyncio.sleep(5)
+    await queue.publish(b"1", subject="dead")
+    await declared(cluster, "first")
+    await assert_waits(cluster, "q", "queue", [b"1"])
+
+
+@pytest.mark.exhaustive
+@with_api(nodes=1)
+async def test_a_steady_flow_of_letters_keeps_no_subscription(cluster):
+    await declared(cluster, "dead")
+    config = {"message_ttl_ms": 0, **into("dead")}
+    request = pb.DeclareQueueRequest(name="q", config=config, partitions=2)
+    await api_of(cluster).queues.declare_queue(request, ANYONE)
+    await set_policy(cluster, "^q$", idle_expiry_ms=5_000)
+    await asyncio.sleep(5)
+    for value in numbers(500):
+        if not subscription_of(cluster, "q", "queue"):
+            return
+        await Declared(cluster, "q").publish(value, key=value)
+        await asyncio.sleep(0.005)
+    pytest.fail("the queue is still there")
+
+
+@pytest.mark.exhaustive
+@with_amqp
+async def test_the_letters_of_an_exclusive_queue_outlast_it(cluster):
+    request = admin.CreateTopicRequest(name="dead", config={"replication_factor": 1})
+    await api_of(cluster).admin.create_topic(request, ANYONE)
+    dead = await declared(cluster, "dead")
+    holder = dead.avoid_leader()
+    await holder.crash()
+    await asyncio.sleep(10)
+    channel = await cluster.channel(dead.via)
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+    await channel.declare("q", route | {"x-max-length": 0, "x-expires": 1_000}, exclusive=True)
+    for value in numbers(5):
+        channel.publish("q", value)
+    await asyncio.sleep(5)
+    holder.start()
+    await asyncio.sleep(15)
+    assert await dead.values() == numbers(5)
