@@ -110,7 +110,7 @@ class DefinitionsSource:
         self, client: Client, trial: Outcome, *, allows_any_loss: bool = False
     ) -> Outcome:
         """Accepts the losses and removals of the trial. Other changes are estimated again."""
-        accepted = {item for item, _ in trial.planner.losses} | trial.planner.schedule.losing
+        accepted = {item for item, _ in trial.planner.losses}
         planner = Planner(
             is_dry_run=False,
             may_lose=lambda item: allows_any_loss or item in accepted,

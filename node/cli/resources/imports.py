@@ -20,7 +20,7 @@ from node.protocols.rabbitmq_import.definitions import (
     InvalidDefinitions,
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
-from node.protocols.rabbitmq_import.report import ImportFinding, ImportReport
+from node.protocols.rabbitmq_import.report import ImportFinding, ImportItem, ImportReport
 
 _NAMES_SHOWN = 10
 
@@ -47,8 +47,8 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
     """Create the policies, exchanges, queues and bindings of a RabbitMQ definitions file.
 
     FILE comes from `rabbitmqctl export_definitions` or the management UI; - is standard input.
-    Messages are not copied, and the command can be repeated. It asks before a policy deletes
-    existing data; without a terminal or --yes, it leaves that policy out. It lists what it cannot
+    Messages are not copied, and the command can be repeated. It asks before a change deletes
+    existing data; without a terminal or --yes, it leaves that change out. It lists what it cannot
     carry over, and then exits with code 4.
     """
     if vhost == "":
@@ -59,9 +59,13 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
         plan = ImportPlan(definitions, report, with_users=with_users)
     except InvalidDefinitions as error:
         raise failures.bad_input(str(error)) from error
-    allowed = yes if dry_run else _allows_data_loss(plan, yes=yes)
     importer = partial(
-        TopologyImporter, plan=plan, report=report, is_dry_run=dry_run, allow_data_loss=allowed
+        TopologyImporter,
+        plan=plan,
+        report=report,
+        is_dry_run=dry_run,
+        allow_data_loss=yes,
+        confirmed=set() if dry_run else _confirmed_losses(plan, yes=yes),
     )
     try:
         run(lambda client: importer(client).run(), changes=not dry_run)
@@ -80,13 +84,11 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")
 
 
-def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
-    """Says what the policies would delete, and asks. Raises click.Abort."""
-    if not (plan.policies or plan.own_policies):
-        return False
+def _confirmed_losses(plan: ImportPlan, *, yes: bool) -> set[ImportItem]:
+    """Says what the import would delete, asks, and returns those items. Raises click.Abort."""
     can_confirm = yes or sys.stdin.isatty()
     if not can_confirm:
-        return False
+        return set()
     trial = ImportReport()
     importer = partial(
         TopologyImporter, plan=plan, report=trial, is_dry_run=True, allow_data_loss=True
@@ -96,7 +98,7 @@ def _allows_data_loss(plan: ImportPlan, *, yes: bool) -> bool:
         failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
     if trial.losses:
         confirm(yes, "deleting data", "Import the definitions and delete this data?")
-    return yes or bool(trial.losses)
+    return {item for item, _ in trial.losses}
 
 
 def print_report(report: ImportReport, output: Output, *, is_dry_run: bool) -> None:

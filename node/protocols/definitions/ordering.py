@@ -96,8 +96,14 @@ async def schedule_changes(routing: Routing, trial: Planner) -> None:
     except FeatureNotEnabled:
         return
     replaced = {item for step in steps if step.stage is not _Stage.REMOVAL for item in step.items}
+    announced = {item for item, _ in search.losses}
     others = [
-        (item, loss) for item, loss in trial.losses if item not in replaced or not loss.impact
+        (item, loss)
+        for item, loss in trial.losses
+        if item not in replaced
+        or not loss.impact
+        # The search announces these resources only once, but each change puts them at risk.
+        or (loss.impact.unexamined_resources and item not in announced)
     ]
     trial.losses = search.losses + others
     trial.schedule = search.schedule
@@ -179,22 +185,21 @@ class _Search:
 
     async def _take(self, step: _Step) -> None:
         state = await self._after(step)
-        self._taken += (step,)
-        owners = {
-            (call.put_resource.resource.topic, call.put_resource.resource.subscription): item
-            for item, _, call in step.changes
-            if call.HasField("put_resource")
-        }
-        last, _, _ = step.changes[-1]
+        owners = {_subject_of(call): item for item, _, call in step.changes}
         added: dict[Item, list[ResourceImpact]] = defaultdict(list)
-        for resource in state.resources:
-            announced = self._announced[_key(resource)]
-            if _loses_more(resource, announced):
-                owner = owners.get((resource.impact.topic, resource.impact.subscription), last)
-                added[owner].append(_beyond(resource.impact, announced.impact))
-                announced.CopyFrom(resource)
+        worse = self._worse(state)
+        cause = None
+        for resource in worse:
+            loser = resource.impact
+            owner = owners.get((loser.topic, loser.subscription))
+            owner = owner or owners.get((loser.topic.partition("/")[0], loser.queue))
+            if owner is None:
+                owner = cause = cause or await self._cause_in(step, resource)
+            added[owner].append(_beyond(loser, self._announced[_key(resource)].impact))
         if state.impact.may_delete_data and not (added or self.losses):
-            added[last] = [resource.impact for resource in state.resources]
+            added[await self._cause_in(step, None)] = [one.impact for one in state.resources]
+        self._taken += (step,)
+        self._announced.update((_key(resource), resource) for resource in worse)
         for item, resources in added.items():
             impact = PolicyImpact(may_delete_data=True, warnings=state.impact.warnings)
             impact.unexamined_resources = state.impact.unexamined_resources
@@ -203,6 +208,34 @@ class _Search:
             self.losses.append((item, Loss(described_loss(impact), impact)))
         if added or (self.losses and state.impact.incomplete_resources):
             self.schedule.losing.update(step.items)
+
+    def _worse(self, state: PreviewCallsResponse) -> list[PreviewedResource]:
+        """Returns the resources that lose more than has been announced."""
+        return [one for one in state.resources if _loses_more(one, self._announced[_key(one)])]
+
+    async def _cause_in(self, step: _Step, resource: PreviewedResource | None) -> Item:
+        """Bisects the next step for the change with which the resource's loss begins, or any loss
+        if it is None."""
+        harmless = 0
+        harmful = len(step.changes)
+        while harmful - harmless > 1:
+            middle = (harmless + harmful) // 2
+            state = await self._after(_Step(step.stage, step.changes[:middle]))
+            if resource is None:
+                loses = state.impact.may_delete_data
+            else:
+                loses = _key(resource) in map(_key, self._worse(state))
+            harmless, harmful = (harmless, middle) if loses else (middle, harmful)
+        return step.items[harmful - 1]
+
+
+def _subject_of(call: PlannedCall) -> tuple[str, str] | None:
+    """Returns the topic and subscription, or the namespace and queue, that a call configures."""
+    if call.HasField("put_resource"):
+        return call.put_resource.resource.topic, call.put_resource.resource.subscription
+    if call.HasField("declare_queue"):
+        return call.declare_queue.namespace, call.declare_queue.name
+    return None
 
 
 def _key(resource: PreviewedResource) -> str:

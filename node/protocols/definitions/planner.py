@@ -83,6 +83,8 @@ class Schedule:
     postponed: list[list[Item]] = field(default_factory=list)
     prepared: set[Item] = field(default_factory=set)  # Their preparations do not wait.
     losing: set[Item] = field(default_factory=set)  # They have a part in an announced loss.
+    # The order is valid only without these changes, whose losses were not accepted.
+    left_out: dict[Item, Loss] = field(default_factory=dict)
 
 
 class Kind(ABC, Generic[T]):
@@ -121,7 +123,8 @@ class Planner:
     _postponed: dict[Item, list[Change]] = field(default_factory=dict)
 
     def follow(self, schedule: Schedule) -> None:
-        """Makes the run hold back the postponed changes until `make_postponed`."""
+        """Makes the run omit the changes that are left out, and hold back the postponed ones until
+        `make_postponed`."""
         self.schedule = schedule
         self._postponed = {item: [] for step in schedule.postponed for item in step}
 
@@ -160,7 +163,7 @@ class Planner:
                 change is None or key in pending
             ):  # Of a repeated key, only the first change is made.
                 self.unchanged[item.kind] += 1
-            else:
+            elif not self._leaves_out(item):
                 pending[key] = item, value, change
         batches = slices(list(pending.values()), 1 if self.is_dry_run else kind.batch_size)
         earlier_count = len(self.changes)
@@ -183,11 +186,12 @@ class Planner:
             return False
 
     async def carry_out(self, item: Item, change: Change) -> bool:
-        """Returns False if a real run leaves the change out because it may delete messages."""
-        may_lose = self.may_lose(item)
+        """Returns False if the change is left out because it may delete messages."""
+        if self._leaves_out(item):
+            return False
+        may_lose = self.may_lose(item) or item in self.schedule.losing
         if item in self._postponed:
-            will_follow = may_lose or item not in self.schedule.losing
-            if change.preparation and will_follow and item in self.schedule.prepared:
+            if change.preparation and item in self.schedule.prepared:
                 await change.preparation.run()
             self._postponed[item].append(change)
             return True
@@ -202,6 +206,12 @@ class Planner:
             await change.run()
         self._record(item, change)
         return True
+
+    def _leaves_out(self, item: Item) -> bool:
+        """Returns whether the schedule omits the item, and then records the loss that it avoids."""
+        if (loss := self.schedule.left_out.get(item)) is not None:
+            self.losses.append((item, loss))
+        return loss is not None
 
     async def _attempt_all(self, kind: Kind[T], batch: Sequence[tuple[Item, T, Change]]) -> None:
         if len(batch) == 1:

@@ -8,7 +8,7 @@ report uses RabbitMQ's names, those items have a virtual host in place of their 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Protocol
 
@@ -23,7 +23,9 @@ from node.protocols.definitions.ordering import schedule_changes
 from node.protocols.definitions.planner import (
     Conflict,
     Item,
+    Loss,
     Planner,
+    Schedule,
 )
 from node.protocols.definitions.topology import BindingKind, ExchangeKind, ends_of
 from node.protocols.definitions.users import User, UserKind, list_users
@@ -74,8 +76,8 @@ class TopologyImporter:
 
     A dry run compares the plan with the cluster in the same way, but leaves out the changes.
 
-    Without `allow_data_loss`, a policy that would delete existing data is left out. Without
-    `redeclare`, existing queues keep their arguments, as they do in RabbitMQ.
+    Without `allow_data_loss`, a change that would delete existing data is left out, unless it is
+    `confirmed`. Without `redeclare`, existing queues keep their arguments, as they do in RabbitMQ.
     """
 
     client: BrokerClient
@@ -84,19 +86,21 @@ class TopologyImporter:
     _: KW_ONLY
     is_dry_run: bool
     allow_data_loss: bool = False
+    confirmed: Collection[ImportItem] = ()
     redeclare: Redeclare | None = None
 
     async def run(self, planner: Planner | None = None) -> None:
         """Raises the QuorumqError that ended the import. It can be repeated from any point."""
         self._planner = planner or Planner(
-            is_dry_run=self.is_dry_run, may_lose=lambda _item: self.allow_data_loss
+            is_dry_run=self.is_dry_run,
+            may_lose=lambda item: self.allow_data_loss or ImportItem(*item) in self.confirmed,
         )
         try:
             await self._refuse_during_upgrade()
             hosts = HostImporter(self.client.routing, self.plan, self.report, self._planner)
             await hosts.store_before_queues()
-            if planner is None and not self.is_dry_run:
-                await self._find_order()
+            if planner is None and self._needs_rehearsal():
+                self._planner.follow(await self._rehearse())
             await self._import_topology()
             await hosts.store_after_queues()
             if self.plan.users or self.plan.permissions:
@@ -104,13 +108,29 @@ class TopologyImporter:
         finally:
             self._fill_report()
 
-    async def _find_order(self) -> None:
-        """Makes a dry run if the plan has policies, which alone can change existing resources."""
-        if self.plan.policies or self.plan.own_policies:
-            trial = replace(self, report=ImportReport(), is_dry_run=True)
-            trial._planner = Planner(is_dry_run=True, may_lose=self._planner.may_lose)
+    def _needs_rehearsal(self) -> bool:
+        """With every loss accepted, only the order matters, and only that of policies."""
+        has_policies = bool(self.plan.policies or self.plan.own_policies)
+        return not self.allow_data_loss or (has_policies and not self.is_dry_run)
+
+    async def _rehearse(self) -> Schedule:
+        """Repeats a dry run, each time without the changes whose losses are not accepted. Leaving
+        out one policy can expose its queues to another, so the rest needs a new preview."""
+        may_lose = self._planner.may_lose
+        trial = replace(self, is_dry_run=True)
+        left_out: dict[Item, Loss] = {}
+        while True:
+            trial.report = ImportReport()
+            trial._planner = planner = Planner(is_dry_run=True, may_lose=may_lose)
+            planner.follow(Schedule(left_out=left_out))
             await trial._import_topology()
-            self._planner.follow(trial._planner.schedule)
+            refused = {item: loss for item, loss in planner.losses if not may_lose(item)}
+            if refused.keys() <= left_out.keys():
+                # A dry run makes no change, and so has none to postpone.
+                return replace(
+                    Schedule() if self.is_dry_run else planner.schedule, left_out=left_out
+                )
+            left_out = left_out | refused
 
     async def _refuse_during_upgrade(self) -> None:
         """Raises FeatureNotEnabled if the plan grants a prefix like `orders.**` while older nodes
