@@ -26,7 +26,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.base.work.runners import PacedItems
-from node.delivery.dead_letters.deletion_check import DeletionCheck
+from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.unused import expires_in_ms, reap
 from node.log.events.service import EventLog
@@ -108,7 +108,7 @@ class IdleSubscriptions:
     router: PartitionRouter
     access: CatalogAccess
     dispatchers: DispatcherRegistry
-    deletion_check: DeletionCheck
+    dead_letter_check: DeadLetterCheck
     events: EventLog
     tasks: TaskGroup
 
@@ -330,7 +330,7 @@ class IdleSubscriptions:
 
         target = Target(catalog, topic, row)
         if row.kind is SubscriptionKind.QUEUE:
-            if not await self.deletion_check.allows(target):
+            if not await self.dead_letter_check.have_left(target):
                 return
             # A consumer may have come while the dead letters were leaving.
             if await self._probe.digests(topic, [row], Deadline(_ASK_TIMEOUT_S)) != [digest]:

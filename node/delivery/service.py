@@ -20,7 +20,7 @@ from node.delivery.consumer_stream import (
     ConsumerStream,
     SessionRequest,
 )
-from node.delivery.dead_letters.deletion_check import DeletionCheck
+from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, RedriveCoordinator
 from node.delivery.dead_letters.redriver import Redriver
@@ -118,8 +118,8 @@ class ConsumeService:
         self.owners = PartitionOwners(
             router, tasks, self.dispatchers.growth_order, self.dispatchers.timeouts
         )
-        self.deletion_check = DeletionCheck(router, self.dispatchers.queue_leader)
-        IdleSubscriptions(router, access, self.dispatchers, self.deletion_check, events, tasks)
+        self.dead_letter_check = DeadLetterCheck(router, self.dispatchers.queue_leader)
+        IdleSubscriptions(router, access, self.dispatchers, self.dead_letter_check, events, tasks)
         self._reading = reading
         self.reader_reports = ReaderReports(router, self.dispatchers.lagging, tasks)
         self.positions = PositionService(router=router, access=access)

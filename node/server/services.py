@@ -246,7 +246,9 @@ class Services:
         router = self._router
         options = self._options
         find_queue = self._consuming.dispatchers.queue_leader
-        self._estimator = ImpactEstimator(router, self._queues, find_queue, self._routing.work)
+        self._estimator = ImpactEstimator(
+            router, self._queues, find_queue, self._consuming.dead_letter_check, self._routing.work
+        )
         self._arrivals = ArrivalEstimator(router.catalog, self._estimator, self._wall_ms)
         self._mirror_context = MirrorContext(
             cluster,
@@ -363,7 +365,7 @@ class Services:
             router,
             self._access,
             leader,
-            self._consuming.deletion_check.allows,
+            self._consuming.dead_letter_check.have_left,
             self._events,
             self._random,
             self._tasks,
@@ -482,7 +484,7 @@ class Services:
             steps=self._transactions.steps,
             read_ahead=self._reading.ahead,
             delete_unbound=self._routing.topology.delete_queue,
-            deletion_check=self._consuming.deletion_check,
+            dead_letter_check=self._consuming.dead_letter_check,
             events=self._events,
             tasks=tasks,
         )

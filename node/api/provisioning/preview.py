@@ -133,7 +133,8 @@ class _Plan:
     def put_resource(self, wanted: pb.Resource) -> None:
         catalog = self._catalog
         storage = wanted.storage.SerializeToString()
-        topic = catalog.topic_by_name(wanted.topic) or catalog.add_topic(wanted.topic, storage)
+        existing = catalog.topic_by_name(wanted.topic)
+        topic = existing or catalog.add_topic(wanted.topic, storage)
         row = catalog.subscription_by_name(topic.number, wanted.subscription)
         key = rules.key_of(wanted)
         queue = self._present_queues.get(key) if wanted.queue else None
@@ -147,7 +148,7 @@ class _Plan:
             row = catalog.add_subscription(topic, wanted.subscription, kind)
         catalog.put(replace(row, settings=stored(wanted.delivery)))
         if wanted.queue and not (queue or catalog.object_by_name(QUEUE_KIND, key)):
-            catalog.add_queue(key, wanted.queue, topic, row)
+            catalog.add_queue(key, wanted.queue, topic, row, owns_topic=existing is None)
 
     def _declare_queue(self, request: DeclareQueueRequest) -> None:
         """A repeated declaration can change only the queue's own policy."""

@@ -102,6 +102,8 @@ class Estimate:
         # Warnings about settings that do not apply. They do not count towards _WARNINGS_MAX.
         self._skipped: dict[str, None] = {}
         self._untiered: list[str] = []  # Local retention skips these.
+        self._narrowed: set[str] = set()  # the topics that get less room, or whose queues do
+        self._senders: list[tuple[Topic, Subscription]] = []  # the queues with dead-letter targets
         # Many queues have the same target.
         self._target_warning = cache(partial(target_warning, self.after))
         self._destinations = cache(_destinations)
@@ -157,6 +159,8 @@ class Estimate:
         if before != after:
             self.impact.changed_topics += 1
         request = _retention_change(before, after)
+        if request.limits.retention_bytes:
+            self._narrowed.add(topic.name)
         if self.before is None:
             request.counts_deadlines = not owning_queue(self.present, topic)
         self.ask(topic, None, request)
@@ -168,6 +172,8 @@ class Estimate:
         namespace = namespace_of(topic.name)
         matched = self._policies.matching(subject)
         new = settings_with_policies(self.after, planned)
+        if new.keeps_dead_letters:
+            self._senders.append((topic, planned))
         old = queue_settings(b"")
         before: Settings = {}
         reroutes = False
@@ -186,10 +192,31 @@ class Estimate:
         if _target_of(old) != _target_of(new):
             self._note_route(f"{topic.name} {row.name}", namespace, _target_of(new))
         request = self._queue_change(namespace, before, after)
+        is_shorter = _lowered(_values(before), _values(after), losses.LENGTHS)
+        if is_shorter or any(map(request.limits.HasField, losses.LENGTHS)):
+            self._narrowed.add(topic.name)
         request.drops_dead_letters = reroutes
         request.counts_deadlines = self.before is None
         _set_ttl(request, old.rules or QueueRules(), new.rules or QueueRules(), self.now_ms)
         self.ask(topic, planned, request)
+
+    async def senders_to_narrowed(self) -> list[tuple[Topic, Subscription]]:
+        """Returns the examined queues whose dead letters can reach a queue or topic that gets a
+        lower limit on its length or size."""
+        if not self._narrowed:
+            return []
+        finder = TargetFinder(self.after)
+        return [
+            (topic, row)
+            async for topic, row in PacedItems(self._senders, MATCHED_PER_TURN)
+            if not self._narrowed.isdisjoint(finder.targets_of(row))
+        ]
+
+    def ask_for_waiting_letters(self, topic: Topic, row: Subscription) -> None:
+        question = self.questions.get(row.subscription_id)
+        request = question.request if question else PartitionImpactRequest()
+        request.drops_dead_letters = True
+        self.ask(topic, row, request)
 
     def add_exclusive_queue(self, subject: Subject, info: QueueInfo) -> None:
         self._warn_of_skipped(type_warnings(self._changed, subject))

@@ -19,6 +19,7 @@ from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems, PacedWork
+from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
 from node.messaging.policies.estimate import Estimate
@@ -26,6 +27,7 @@ from node.messaging.policies.letters import Forecast, PlannedRouting
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
 from node.messaging.queues.service import NamedQueues
+from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet, policies_of
@@ -33,6 +35,7 @@ from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import (
     settings_with_policies,
 )
+from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.routing.model import PREDECLARED
 from node.store.metadata.topics.model import Subscription
@@ -57,12 +60,18 @@ class ImpactEstimator:
     """Makes estimates, and answers their questions for the partitions that this node leads."""
 
     def __init__(
-        self, router: PartitionRouter, queues: NamedQueues, find_queue: FindQueue, work: PacedWork
+        self,
+        router: PartitionRouter,
+        queues: NamedQueues,
+        find_queue: FindQueue,
+        dead_letter_check: DeadLetterCheck,
+        work: PacedWork,
     ) -> None:
         self._router = router
         self._catalog = router.catalog
         self._queues = queues
         self._find_queue = find_queue
+        self._dead_letter_check = dead_letter_check
         self._work = work
         self._losses = router.offer("policy.impact", self._losses_here)
 
@@ -84,8 +93,23 @@ class ImpactEstimator:
         listing_deadline = Deadline(deadline.left_s() / 2)
         for namespace in sorted(namespaces):
             await self._add_namespace(estimate, namespace, altered, listing_deadline)
+        await self._await_arrivals(estimate, Deadline(deadline.left_s() / 2))
         await self.ask_leaders(estimate, deadline)
         return estimate
+
+    async def _await_arrivals(self, estimate: Estimate, deadline: Deadline) -> None:
+        """Lets the dead letters that are on their way reach the queues and topics that get less
+        room, so that they are counted there. Those that take longer are counted at their source."""
+        senders = await estimate.senders_to_narrowed()
+        dedicated = [one for one in senders if not one[0].is_shared]
+        senders = dedicated + [one for one in senders if one[0].is_shared][:SHARED_QUESTIONS_MAX]
+        answers = await ask_all(
+            senders,
+            lambda one: self._dead_letter_check.have_left(Target(self._catalog, *one), deadline),
+        )
+        for (topic, row), have_left in zip(senders, answers, strict=True):
+            if have_left is not True:
+                estimate.ask_for_waiting_letters(topic, row)
 
     async def _add_namespace(
         self, estimate: Estimate, namespace: str, examined: set[int], deadline: Deadline
@@ -151,8 +175,9 @@ class ImpactEstimator:
                 else:
                     answers[key, group_id] = result
             rounds += 1
-            forecasts = [forecast for _, forecast in answers.values() if forecast.arrivals]
+            forecasts = [forecast for _, forecast in answers.values() if forecast.stored_bytes]
             pending = await _make_room(estimate, forecasts, empties=rounds > _EXACT_ROUNDS)
+            pending += await _make_room_in_topics(estimate, forecasts)
         async for (key, _), (answer, forecast) in PacedItems(answers.items(), _ANSWERS_PER_TURN):
             estimate.add_answer(key, answer)
             if forecast.is_endangered:
@@ -178,7 +203,7 @@ class ImpactEstimator:
             estimate.warn("dead letters that are routed to no other queue count as deleted")
         if lost > forecast.dropped:
             answer.is_upper_bound = True
-            estimate.warn("dead letters that could not be examined count as deleted")
+            estimate.warn(_uncertain_letters_warning(forecast))
         answer.ClearField("letters")
         return deepcopy(answer), forecast  # Only a copy frees the memory of a cleared field.
 
@@ -232,6 +257,34 @@ async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: 
                 changed.add(row.subscription_id)
         estimate.ask(topic, row, request)
     return sorted(changed)
+
+
+async def _make_room_in_topics(estimate: Estimate, forecasts: list[Forecast]) -> list[str]:
+    """Works like `_make_room`, for the topics whose retention limits their size."""
+    sizes = Counter[int]()
+    async for forecast in PacedItems(forecasts, MATCHED_PER_TURN):
+        sizes.update(forecast.stored_bytes)
+    changed = []
+    async for number in PacedItems(sorted(sizes), MATCHED_PER_TURN):
+        topic = estimate.present.topic(number) and estimate.after.topic(number)
+        if not (topic and (limit := effective_settings(estimate.after, topic).retention_bytes)):
+            continue
+        question = estimate.questions.get(topic.topic_id)
+        request = question.request if question else PartitionImpactRequest()
+        room = max(1, limit - sizes[number])  # 0 would mean no limit.
+        if not 0 < request.limits.retention_bytes <= room:
+            request.limits.retention_bytes = room
+            estimate.ask(topic, None, request)
+            changed.append(topic.topic_id)
+    return changed
+
+
+def _uncertain_letters_warning(forecast: Forecast) -> str:
+    """It names no destination, because the reader may have no right to that."""
+    if not forecast.unevaluated:
+        return "dead letters that could not be examined count as deleted"
+    causes = ", ".join(sorted(forecast.unevaluated))
+    return f"dead letters count as deleted, because a destination may not keep them ({causes})"
 
 
 def refuse_data_loss(impact: pb.PolicyImpact, action: str, flag: str = "allow_data_loss") -> None:

@@ -1,7 +1,8 @@
 """Routes the dead letters that a change would cause, with the broker's router on a planned catalog.
 
 A queue with limits may pass a dead letter on in turn, or remove its own messages to make room.
-Letters are therefore followed until they reach queues that keep them.
+Letters are therefore followed until they reach queues that keep them. A letter counts as kept only
+if nothing on its way is unevaluated (destinations.py).
 """
 
 from __future__ import annotations
@@ -17,31 +18,52 @@ from node.delivery.dead_letters.conversion import dead_letter
 from node.delivery.dead_letters.routes import RoutePlan
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE, TargetFinder
 from node.messaging.policies.advice import removing_settings
+from node.messaging.policies.destinations import (
+    backlog_lifetime_ms,
+    unevaluated_in_activemq_dlq,
+    unevaluated_settings,
+)
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.router import ExchangeRouter, RoutedQueue
 from node.store.metadata.partition_router import full_name
 from node.store.metadata.planned import PlannedCatalog
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import Subscription
+from node.store.metadata.topics.model import STREAM_PLACEHOLDER, Subscription, Topic
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.v1.policies_pb2 import ExpectedLetters
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
 _LETTER_US = 100
+_SETTINGS_US = 100  # to examine a topic or a queue
 _UNKNOWN_BYTES = 1 << 53  # more than any limit
+_ADDED_BYTES_MAX = 1_024  # for the headers and the framing of a stored dead letter
+_IN_MEMORY = "an exclusive or temporary queue"
+_NEW_ACTIVEMQ_DLQ = RoutedQueue(DEAD_LETTER_QUEUE, "")  # The first dead letter creates it.
 
 
 @dataclass(slots=True)
 class Forecast:
-    """Describes what becomes of dead letters. The counters are by the numbers of the receiving
-    subscriptions, and include only those with limits."""
+    """Describes what becomes of dead letters. Any not kept or dropped may be lost."""
 
     kept: int = 0  # They reach a queue, or wait for one.
     dropped: int = 0
     is_endangered: bool = False  # Some reach a queue that may not keep them.
+    unevaluated: set[str] = field(default_factory=set)  # of the destinations that they reach
+    # These two are by the numbers of the receiving subscriptions that have limits.
     arrivals: Counter[int] = field(default_factory=Counter)
     arriving_bytes: Counter[int] = field(default_factory=Counter)
+    stored_bytes: Counter[int] = field(default_factory=Counter)  # by the numbers of topics
+
+
+@dataclass(slots=True)
+class _Receivers:
+    """Describes the destinations of a dead letter."""
+
+    lifetime_ms: float  # that the message had in its source
+    topics: set[int] = field(default_factory=set)
+    unevaluated: set[str] = field(default_factory=set)
 
 
 class PlannedRouting:
@@ -51,7 +73,9 @@ class PlannedRouting:
         self.work = work
         self._catalog = catalog
         self._queues = QueueDirectory(catalog)
-        self._router = ExchangeRouter(catalog, self._queues, TransientDirectory(catalog), work)
+        self._transient = TransientDirectory(catalog)
+        self._router = ExchangeRouter(catalog, self._queues, self._transient, work)
+        self._unevaluated: dict[tuple[int, bool, float], set[str]] = {}  # for `_add_topic`
         self._pace = WorkPace()
 
     async def route_letter(
@@ -59,7 +83,7 @@ class PlannedRouting:
     ) -> Sequence[RoutedQueue]:
         queues = await self._router.route_letter(namespace, exchange, keys, record)
         if not queues and (exchange, record.subject) == ACTIVEMQ_ROUTE[:2]:
-            return [RoutedQueue(record.subject, "")]  # The first dead letter creates it.
+            return [_NEW_ACTIVEMQ_DLQ]
         return queues
 
     async def forecast(
@@ -70,40 +94,70 @@ class PlannedRouting:
         deadline: Deadline,
     ) -> Forecast:
         """Routes the `listed` ones of a queue's `total` dead letters. The others, and those for
-        which no time is left, count as neither kept nor dropped if their fate is open."""
+        which no time is left, count as kept only if every route keeps them."""
         forecast = Forecast()
+        unread = total
         for letters in listed:
             if not deadline.left_s():
                 break
             await self._follow(source, letters, forecast)
-        unknown = total - forecast.kept - forecast.dropped
-        if unknown > 0:
-            for name in TargetFinder(self._catalog).targets_of(source):
-                for row in self._queues_in(name):
-                    self._arrive(source, row, unknown, _UNKNOWN_BYTES, forecast)
-            settings = settings_with_policies(self._catalog, source)
-            if settings.dead_letter_topic or self._waits(source):
-                forecast.kept += unknown
+            unread -= letters.count
+        if unread > 0:
+            await self._assume_every_route(source, unread, forecast)
         return forecast
 
     async def _follow(
         self, source: Subscription, letters: ExpectedLetters, forecast: Forecast
     ) -> None:
         record = Record.FromString(letters.record)
-        receivers = await self._send(source, record, letters.reason)
-        if receivers is None and not self._waits(source):
+        if (first := await self._send(source, record, letters.reason)) is None:
             forecast.dropped += letters.count
             return
-        forecast.kept += letters.count
-        copies = [(source, row, record) for row in receivers or ()]
+        stored_bytes = letters.body_bytes + letters.count * (record.ByteSize() + _ADDED_BYTES_MAX)
+        unevaluated = set[str]()
+        copies = [(source, first, record)]
         followed = set()
-        for sender, row, received in copies:  # The list grows.
-            may_leave = self._arrive(sender, row, letters.count, letters.body_bytes, forecast)
-            if may_leave and row.number not in followed:
-                followed.add(row.number)
-                letter = deepcopy(received)
-                receivers = await self._send(row, letter, DEATH_REASON_EXPIRED)
-                copies += [(row, receiver, letter) for receiver in receivers or ()]
+        for sender, receivers, received in copies:  # The list grows.
+            unevaluated |= receivers.unevaluated
+            forecast.stored_bytes.update(dict.fromkeys(receivers.topics, stored_bytes))
+            for row in self._queues_in(receivers):
+                may_leave = self._arrive(sender, row, letters.count, letters.body_bytes, forecast)
+                if may_leave and row.number not in followed:
+                    followed.add(row.number)
+                    letter = deepcopy(received)
+                    if following := await self._send(row, letter, DEATH_REASON_EXPIRED):
+                        copies.append((row, following, letter))
+        forecast.unevaluated |= unevaluated
+        if not unevaluated:
+            forecast.kept += letters.count
+
+    async def _assume_every_route(
+        self, source: Subscription, count: int, forecast: Forecast
+    ) -> None:
+        """Sends dead letters of unknown keys and sizes to all of the queue's destinations."""
+        catalog = self._catalog
+        settings = settings_with_policies(catalog, source)
+        rules = settings.rules
+        names = self._queues.names_of(source.subscription_id)
+        receivers = _Receivers(backlog_lifetime_ms(catalog, source))
+        if names is None or rules is None or rules.dead_letter_exchange is None:
+            is_stored = bool(settings.dead_letter_topic)
+            await self._add_dead_letter_topic(receivers, settings.dead_letter_topic)
+        else:
+            route = rules.dead_letter_exchange, rules.dead_letter_routing_key
+            # Without a fixed key, the default exchange can lead to any queue.
+            is_stored = self._waits(source) and any(route)
+            for address in TargetFinder(catalog).queues_behind(names[0], *route):
+                if topic := catalog.topic_by_name(address.topic):
+                    await self._add_topic(receivers, topic, is_accepted=False)
+                elif self._transient.get(address.topic):
+                    receivers.unevaluated.add(_IN_MEMORY)
+        forecast.stored_bytes.update(dict.fromkeys(receivers.topics, _UNKNOWN_BYTES))
+        for row in self._queues_in(receivers):
+            self._arrive(source, row, count, _UNKNOWN_BYTES, forecast)
+        forecast.unevaluated |= receivers.unevaluated
+        if is_stored and not receivers.unevaluated:
+            forecast.kept += count
 
     def _arrive(
         self, sender: Subscription, row: Subscription, count: int, size: int, forecast: Forecast
@@ -118,31 +172,52 @@ class PlannedRouting:
 
     async def _send(
         self, source: Subscription, record: Record, reason: DeathReason
-    ) -> list[Subscription] | None:
-        """Turns the record into a dead letter. Returns the replicated queues that receive it, or
-        None if it has no destination of any kind."""
+    ) -> _Receivers | None:
+        """Turns the record into a dead letter. Returns its receivers, which are empty if it waits
+        for one, or None if it is dropped."""
         await self._pace.spend(_LETTER_US)
         catalog = self._catalog
         settings = settings_with_policies(catalog, source)
         rules = settings.rules
         names = self._queues.names_of(source.subscription_id)
+        receivers = _Receivers(backlog_lifetime_ms(catalog, source))
         if names is None or rules is None or rules.dead_letter_exchange is None:
-            name = settings.dead_letter_topic
-            return self._queues_in(full_name(name)) if name else None
+            await self._add_dead_letter_topic(receivers, settings.dead_letter_topic)
+            return receivers if settings.dead_letter_topic else None
         namespace, queue = names
         letter = dead_letter(record, queue, reason, DeathOrigin(), rules.dead_letter_routing_key)
         version = catalog.counters.machine_version
         plan = RoutePlan(catalog, namespace, rules.dead_letter_exchange, {0: letter}, version)
         await plan.resolve(self)
         reached = [one for one in plan.destinations.values() if one.bits]
-        if not reached:
-            return None
-        return [row for one in reached if one.topic for row in self._queues_in(one.topic.name)]
+        for destination, topic in ((one.queue, one.topic) for one in reached):
+            if destination and topic:
+                is_accepted = destination.subscription != STREAM_PLACEHOLDER
+                await self._add_topic(receivers, topic, is_accepted=is_accepted)
+            elif destination is _NEW_ACTIVEMQ_DLQ:
+                receivers.unevaluated |= unevaluated_in_activemq_dlq(catalog, namespace)
+            else:
+                receivers.unevaluated.add(_IN_MEMORY)
+        # A letter that only filters exclude has a route, and does not wait for another.
+        return receivers if reached or (self._waits(source) and not plan.routed) else None
 
-    def _queues_in(self, name: str) -> list[Subscription]:
+    async def _add_dead_letter_topic(self, receivers: _Receivers, name: str) -> None:
+        if name and (topic := self._catalog.topic_by_name(full_name(name))):
+            await self._add_topic(receivers, topic, is_accepted=False)
+
+    async def _add_topic(self, receivers: _Receivers, topic: Topic, *, is_accepted: bool) -> None:
+        key = topic.number, is_accepted, receivers.lifetime_ms
+        if key not in self._unevaluated:
+            await self._pace.spend(_SETTINGS_US * (1 + len(self._catalog.queues_of(topic.number))))
+            self._unevaluated[key] = unevaluated_settings(
+                self._catalog, topic, is_accepted=is_accepted, lifetime_ms=receivers.lifetime_ms
+            )
+        receivers.topics.add(topic.number)
+        receivers.unevaluated |= self._unevaluated[key]
+
+    def _queues_in(self, receivers: _Receivers) -> list[Subscription]:
         """Every queue of a topic sees the one copy in it."""
-        topic = self._catalog.topic_by_name(name)
-        return self._catalog.queues_of(topic.number) if topic else []
+        return [row for topic in sorted(receivers.topics) for row in self._catalog.queues_of(topic)]
 
     def _waits(self, source: Subscription) -> bool:
         version = self._catalog.counters.machine_version

@@ -96,7 +96,9 @@ async def queue_losses(
         await _completes(_list_letters(scan, request))
         losses.letters.extend(scan.letters.values())
     if request.limits.HasField("idle_expiry_ms") and not is_used:
-        _add_expiry(losses, pending + queue.dead_letter_records)
+        # The expiry waits for dead letters, so they count only where they are included above.
+        rerouted = queue.dead_letter_records if request.drops_dead_letters else 0
+        _add_expiry(losses, pending + rerouted)
     elif request.counts_deadlines and pending and _is_expired_session(store, queue):
         _add_expiry(losses, pending, DEADLINE)
     losses.message_bytes = round(_mean_size(store, queue))

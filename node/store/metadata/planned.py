@@ -39,6 +39,7 @@ class PlannedCatalog(TopicCatalog):
         self._new_topics: dict[str, Topic] = {}
         self._new_subscriptions: dict[int, dict[str, Subscription]] = {}  # by topic and name
         self._new_queues: dict[str, StoredObject] = {}  # by key and by subscription id
+        self._new_owners: dict[str, StoredObject] = {}  # of new topics, by their ids
         self._planned_exchanges: dict[tuple[str, str], StoredExchange | None] = {}
         self._planned_bindings: dict[tuple[str, str], dict[int, StoredBinding]] = {}
 
@@ -114,9 +115,11 @@ class PlannedCatalog(TopicCatalog):
         self.put(row)
         return row
 
-    def add_queue(self, key: str, name: str, topic: Topic, row: Subscription) -> None:
-        definition = QueueDefinition(name=name, owns_subscription=True)
-        self._new_queues[key] = self._new_queues[row.subscription_id] = StoredObject(
+    def add_queue(
+        self, key: str, name: str, topic: Topic, row: Subscription, *, owns_topic: bool
+    ) -> None:
+        definition = QueueDefinition(name=name, owns_topic=owns_topic, owns_subscription=True)
+        self._new_queues[key] = self._new_queues[row.subscription_id] = stored = StoredObject(
             number=next(self._new_numbers),
             kind=QUEUE_KIND,
             name=key,
@@ -128,6 +131,8 @@ class PlannedCatalog(TopicCatalog):
             modified_at_ms=0,
             request_id=0,
         )
+        if owns_topic:
+            self._new_owners[topic.topic_id] = stored
 
     def _bindings_beside(self, row: StoredBinding) -> dict[int, StoredBinding]:
         """Returns the plan's own copy of the bindings that have the same source."""
@@ -189,6 +194,10 @@ class PlannedCatalog(TopicCatalog):
         if kind == QUEUE_KIND and name in self._new_queues:
             return self._new_queues[name]
         return super().object_by_name(kind, name)
+
+    def objects_of_topic(self, topic_id: str) -> list[StoredObject]:
+        owner = self._new_owners.get(topic_id)
+        return [owner] if owner else super().objects_of_topic(topic_id)
 
     def queue_object_of(self, subscription_id: str) -> StoredObject | None:
         return super().queue_object_of(subscription_id) or self._new_queues.get(subscription_id)

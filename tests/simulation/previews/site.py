@@ -7,13 +7,17 @@ from dataclasses import replace
 
 from node.cli.definitions.sections import POLICIES
 from node.cli.definitions.source import DefinitionsSource
-from node.protocols.rabbitmq_import.definitions import Definition
+from node.protocols.rabbitmq_import.applying import TopologyImporter
+from node.protocols.rabbitmq_import.definitions import Definition, DefinitionsFile
+from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.policy_json import policy_of
+from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq.errors import QuorumqError
 from tests.deployments import vocabulary
 from tests.deployments.choices import Choices, Repertoire
-from tests.deployments.model import substituted
+from tests.deployments.model import Bind, DeclareQueue, substituted
 from tests.deployments.topology import Topology
+from tests.simulation.api.adapters import api_of, stored
 from tests.simulation.shared.harness import restart_all
 
 # A file cannot change these, or could not be applied with them.
@@ -25,8 +29,7 @@ _SETTLED_S = 2
 
 
 class Site:
-    def __init__(self, cluster, client, seed, without=()):
-        types = "classic", "quorum"
+    def __init__(self, cluster, client, seed, without=(), types=("classic", "quorum")):
         repertoire = Repertoire((), (), ("file",), types, without=(*_NEVER, *without))
         self.cluster = cluster
         self.client = client
@@ -58,6 +61,18 @@ class Site:
         old = self.topology.queues[self.topology.busy_queue()]
         while self.topology.queue(old.queue).type != old.type:
             pass
+
+    def add_brief_stream(self):
+        """Adds a stream queue that soon deletes its messages, and returns a route to it."""
+        arguments = {"x-queue-type": "stream", "x-max-age": "1s"}
+        self.topology.queues["brief"] = DeclareQueue("brief", "stream", "file", arguments, "")
+        exchange = self.random.choice(self.topology.exchange_names)
+        self.topology.bindings.append(Bind(exchange, "queue", "brief", "1", {}))
+        key = self.random.choice(("1", "brief"))
+        return {
+            "dead-letter-exchange": "" if key == "brief" else exchange,
+            "dead-letter-routing-key": key,
+        }
 
     def rename_exchange(self):
         """Gives an exchange a successor, to which its bindings and dead letters move."""
@@ -130,9 +145,21 @@ class Site:
         await asyncio.sleep(_SETTLED_S)
         bodies = set()
         for queue in await self.client.routing.list_queues():
-            records = self.client.admin.browse_records(queue.topic, queue.subscription)
-            bodies.update([one.record.value async for one in records])
+            if queue.config.stream:
+                by_offset = await stored(api_of(self.cluster), queue.topic)
+                bodies.update(one.value for one in by_offset.values())
+            else:
+                records = self.client.admin.browse_records(queue.topic, queue.subscription)
+                bodies.update([one.record.value async for one in records])
         return bodies
+
+
+async def import_file(client, file, **how):
+    """Imports RabbitMQ's definitions into the default virtual host, and returns the report."""
+    report = ImportReport()
+    plan = ImportPlan(DefinitionsFile(json.dumps(file).encode(), "/"), report, with_users=False)
+    await TopologyImporter(client, plan, report, **how).run()
+    return report
 
 
 def policy_message(policy):

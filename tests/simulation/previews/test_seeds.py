@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.conformance.delivery_backends import with_client
-from tests.simulation.previews.site import Site, policy_message
+from tests.simulation.previews.site import Site, import_file, policy_message
 
 pytestmark = pytest.mark.longer
 
@@ -94,6 +94,54 @@ async def test_a_backlog_loses_no_more_than_announced(cluster, client, *, number
         await site.restart()
         gone = before - await site.stored()
         assert len(gone) <= sum(map(announced, impacts)), f"{change.__name__}: {impacts}"
+
+
+async def import_unasked(site):
+    """An import without a confirmation does what its dry run says, and announces no loss."""
+    for _ in range(3):
+        site.draw_policy()
+    site.topology.binding(site.random.choice(site.topology.exchange_names))
+    file = site.rabbitmq_file()
+    dry_run = await import_file(site.client, file, is_dry_run=True)
+    report = await import_file(site.client, file, is_dry_run=False)
+    assert dict(report.losses).keys() == dict(dry_run.losses).keys()
+    return []
+
+
+async def limit_into(route, site):
+    definition = {"max-length": site.random.randrange(2), **route}
+    policy = {"name": "limit", "pattern": "^@q[01]$", "priority": 9, "definition": definition}
+    return await store(site, policy)
+
+
+async def expire(site):
+    """An operator policy leaves the dead-letter route in place."""
+    policy = {"name": "@operator", "pattern": "^@q0$", "definition": {"expires": 5_000}}
+    impacts = await store(site, policy | {"priority": 9})
+    await asyncio.sleep(20)
+    return impacts
+
+
+@seeds(7)
+@with_client(nodes=1, broker={"retention_interval_ms": 200})
+async def test_streams_imports_and_expiry_lose_no_more_than_announced(cluster, client, *, number):
+    site = Site(cluster, client, number, types=("classic", "quorum", "stream"))
+    route = site.add_brief_stream()
+    file = site.native_file()
+    if file["queues"][0]["type"] != "stream":  # The expiry of such a queue is polled.
+        file["queues"][0]["storage"] = {"partitions": 2}
+    await site.apply(file)
+    changes = [
+        import_unasked,
+        partial(limit_into, route),
+        site.random.choice((set_ttl, set_policy)),
+    ]
+    for change in (*site.random.sample(changes, 3), expire):
+        await site.fill()
+        before = await site.stored()
+        impacts = await change(site)
+        gone = before - await site.stored()
+        assert len(gone) <= sum(map(announced, impacts)), f"{change}: {impacts}"
 
 
 async def reject_one(site):

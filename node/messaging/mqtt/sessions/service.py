@@ -27,7 +27,7 @@ from node.base.background.timing import QUICK_RETRY_S, RETRY_S
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.delivery.dead_letters.deletion_check import DeletionCheck
+from node.delivery.dead_letters.check import DeadLetterCheck
 from node.log.events.service import EventLog
 from node.log.produce.publisher import BatchingPublisher
 from node.messaging.mqtt.sessions.calls import SessionCalls, SessionContext
@@ -84,14 +84,14 @@ class PersistentSessions:
         steps: StepRunner,
         read_ahead: ReadAheadBudget,
         delete_unbound: DeleteUnbound,
-        deletion_check: DeletionCheck,
+        dead_letter_check: DeadLetterCheck,
         events: EventLog,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._declarations = declarations
         self._delete_unbound = delete_unbound
-        self._deletion_check = deletion_check
+        self._dead_letter_check = dead_letter_check
         self._events = events
         self._leader = SessionLeader(
             cluster, router, self._delete_ended, tasks, publisher.pauses.lagging
@@ -295,7 +295,7 @@ class PersistentSessions:
     async def _drain(self, queue: NamedQueue) -> bool:
         """Waits briefly for the queue's dead letters, and returns whether they have left."""
         target = Target.of_subscription(self._router.catalog, queue.subscription_id)
-        return target is None or await self._deletion_check.allows(target)
+        return target is None or await self._dead_letter_check.have_left(target)
 
     def _expiry_event(self, target: Target) -> StoredEvent:
         """Describes an expiry, whose cause is a policy if its limit is below the client's."""

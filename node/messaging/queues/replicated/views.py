@@ -18,7 +18,7 @@ from node.base.accounts import account_message
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.delivery.dead_letters.deletion_check import DEAD_LETTERS_WAIT_S
+from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S
 from node.delivery.queue.leader.lifetime import Usage, abandoned
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue

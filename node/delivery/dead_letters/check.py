@@ -1,8 +1,8 @@
-"""Makes automatic deletions wait for dead letters, which would be deleted with their queue.
+"""Waits for the dead letters of a queue to leave, since they would be deleted with it.
 
-An expiry of a subscription, an MQTT session or a Redis key asks `DeletionCheck.allows` before its
-first irreversible step, and tries again later if the answer is no. A queue that its own leader
-deletes (queue/leader/lifetime.py) tests the same condition, `may_be_in_transit`, at every tick.
+The expiry of a subscription, an MQTT session or a Redis key asks `have_left` before it deletes
+anything, and tries again later if the answer is no. A queue that its own leader deletes
+(queue/leader/lifetime.py) tests the same condition, `may_be_in_transit`, at every tick.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from node.store.replica.local import LocalReplica
 DEAD_LETTERS_WAIT_S = 2.0  # A deletion gives dead letters this long to leave.
 
 
-class DeletionCheck:
+class DeadLetterCheck:
     """Asks the leaders of a resource's partitions, and answers for those that this node leads."""
 
     def __init__(self, router: PartitionRouter, find_queue: FindQueue) -> None:
@@ -31,14 +31,14 @@ class DeletionCheck:
         self._find_queue = find_queue
         self._drain = router.offer("queue.drain_dead_letters", self._drain_here)
 
-    async def allows(self, target: Target) -> bool:
+    async def have_left(self, target: Target, deadline: Deadline | None = None) -> bool:
         """Returns whether the dead letters of a subscription, or of all in a topic, have left.
         Raises RequestRefused unless every partition answers."""
         row = target.subscription
         request = StringValue(value=row.subscription_id if row else "")
         if not (queues := self._queues(target.topic.number, request.value)):
             return True
-        deadline = Deadline(HOLD_S)
+        deadline = deadline or Deadline(HOLD_S)
 
         async def ask(group_id: int) -> bool:
             try:
