@@ -15,6 +15,11 @@ MQTT = (
                 "        self._valid_until = asked_at + LEASE_S\n",
                 "        self._valid_until = asked_at + 100 * LEASE_S\n",
             ),
+            Change(
+                "node/messaging/mqtt/owners/lease.py",
+                "        ends_at = running_clock.time() + LEASE_S\n",
+                "        ends_at = running_clock.time() + 100 * LEASE_S\n",
+            ),
         ),
     ),
 )

@@ -124,6 +124,7 @@ class _Echo:
 
     check_held = listen_early = renew = acknowledge = mark_received = complete = storing
     withdraw_will = storing
+    defers = is_repeat
 
 
 async def _anyone(operation: str, context: RequestContext) -> Ticket:
