@@ -8,13 +8,14 @@ from dataclasses import replace
 from google.protobuf.message import DecodeError
 
 from node.store.metadata.mirrors.tables import MirrorTables
-from node.store.metadata.objects.model import QUEUE_KIND
+from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.v1.objects_pb2 import QueueDefinition
 
 _SQS_ATTRIBUTES = "sqs"
+_FIFO_SUFFIX = ".fifo"
 _CACHED_MAX = 10_000
 
 
@@ -47,18 +48,31 @@ def settings_in_force(catalog: MirrorTables, subscription_id: str) -> QueueSetti
     if row is None:
         return None
     settings = settings_with_policies(catalog, row)
+    if settings.ordered_by_key and _is_fifo_queue(catalog, row):
+        settings = replace(settings, is_fifo=True)
     target = settings.dead_letter_topic
     if not target or catalog.topic_by_name(target if "/" in target else f"default/{target}"):
         return settings
     return replace(settings, failed_attempts_max=0) if _is_sqs_queue(catalog, row) else settings
 
 
+def _is_fifo_queue(catalog: MirrorTables, row: Subscription) -> bool:
+    stored = _named_queue(catalog, row)
+    return stored is not None and stored.name.endswith(_FIFO_SUFFIX)
+
+
 def _is_sqs_queue(catalog: MirrorTables, row: Subscription) -> bool:
+    if (stored := _named_queue(catalog, row)) is not None:
+        with suppress(DecodeError):  # Only a restore can store an unchecked value.
+            return _SQS_ATTRIBUTES in QueueDefinition.FromString(stored.value).attributes
+    return False
+
+
+def _named_queue(catalog: MirrorTables, row: Subscription) -> StoredObject | None:
     topic = catalog.topic(row.topic)
     if topic is None:
-        return False
+        return None
     for stored in catalog.objects_of_topic(topic.topic_id):
         if stored.kind == QUEUE_KIND and stored.subscription_id == row.subscription_id:
-            with suppress(DecodeError):  # Only a restore can store an unchecked value.
-                return _SQS_ATTRIBUTES in QueueDefinition.FromString(stored.value).attributes
-    return False
+            return stored
+    return None

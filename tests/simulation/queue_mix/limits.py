@@ -37,7 +37,8 @@ class Limit:
 
 
 def _has_full_key_index(planner: scheduler.LeaseScheduler) -> bool:
-    return planner.backlog.key_order is not None and planner.backlog.key_order.is_full
+    key_order = planner.backlog.key_order
+    return key_order is not None and not key_order.can_promote(is_starved=False)
 
 
 LIMITS = {

@@ -5,6 +5,8 @@ import hashlib
 
 import pytest
 
+from node.delivery.queue.scheduling import key_order
+from tests.simulation.clocks.harness import restart
 from tests.simulation.sqs.harness import FIFO, bodies, fails, with_sqs
 
 QUEUE = "jobs.fifo"
@@ -115,3 +117,54 @@ async def test_order_and_deduplication_survive_a_failover_with_several_partition
     await send_all(sqs, *texts[10:])
     received = bodies(await sqs.drain(QUEUE))
     assert sorted(received, key=lambda text: text[0]) == sorted(texts)
+
+
+async def receive_all(sqs, count):
+    received = []
+    while len(received) < count:
+        messages = await sqs.receive(QUEUE, 10, WaitTimeSeconds=20)
+        assert messages
+        for message in messages:
+            await sqs.delete(QUEUE, message)
+        received += bodies(messages)
+    return received
+
+
+@pytest.mark.parametrize("lower_s", [0, 3])
+@with_sqs
+async def test_a_lower_delay_holds_back_only_the_groups_with_delayed_messages(sqs, *, lower_s):
+    await sqs.create(QUEUE, **FIFO, DelaySeconds=10)
+    await send_all(sqs, "a1", "a2")
+    await sqs.set(QUEUE, DelaySeconds=str(lower_s))
+    await send_all(sqs, "a3", "b1", "a4", "b2")
+    assert await receive_all(sqs, 2) == ["b1", "b2"]
+    assert await sqs.receive(QUEUE, 10, WaitTimeSeconds=5) == []
+    assert await receive_all(sqs, 4) == ["a1", "a2", "a3", "a4"]
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("nodes", [1, 3])
+@with_sqs
+async def test_a_new_leader_keeps_the_order_of_a_group_with_different_delays(sqs, *, nodes):
+    await sqs.create(QUEUE, **FIFO)
+    for number, delay_s in enumerate((15, 0, 18, 2)):
+        await sqs.set(QUEUE, DelaySeconds=str(delay_s))
+        await send_all(sqs, f"a{number}")
+    assert await sqs.receive(QUEUE, 10, WaitTimeSeconds=1) == []
+    await restart(sqs.cluster)
+    assert await receive_all(sqs.on(1), 4) == ["a0", "a1", "a2", "a3"]
+
+
+@pytest.mark.longer
+@with_sqs
+async def test_the_order_holds_if_the_waiting_messages_fill_the_key_index(sqs, *, monkeypatch):
+    monkeypatch.setattr(key_order, "KEY_GROUPS_MAX", 50)
+    await sqs.create(QUEUE, **FIFO)
+    for number, delay_s in enumerate((5, 0)):
+        await sqs.set(QUEUE, DelaySeconds=str(delay_s))
+        for first in range(0, 60, 10):
+            groups = range(first, first + 10)
+            entries = [{"MessageBody": f"{n} {number}", "MessageGroupId": str(n)} for n in groups]
+            await sqs.batch("SendMessage", QUEUE, entries)
+    received = await receive_all(sqs, 120)
+    assert all(received.index(f"{n} 0") < received.index(f"{n} 1") for n in range(60))

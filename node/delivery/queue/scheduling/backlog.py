@@ -86,6 +86,8 @@ class BacklogIndex:
         self.classifier.configure(settings)
         self.ttl_review.configure(settings)
         self.expiry.configure(settings.rules)
+        if self.key_order is not None:
+            self.key_order.configure(is_fifo=settings.is_fifo)
         has_groups = settings.message_groups or self.groups is not None
         self.ready.is_strict = settings.is_declared or has_groups
         self.ready.interleaves = settings.high_priority_from > 0

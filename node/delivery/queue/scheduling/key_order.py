@@ -12,6 +12,9 @@ million consecutive records of one key are thus a few hundred entries.
 The *head* of a key is its next record, and only heads and records without a key are eligible. The
 index is built in time slices. It is complete below an offset, the *horizon*, and no record beyond
 that becomes a head.
+
+In an SQS FIFO queue, a delayed record blocks its key too. That matters only after the queue's delay
+was lowered, so the horizon stops at such records, and they are indexed only if a head waits for it.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ class _IndexedRow:
     """Describes a waiting row. A head is the next record of a key, if it may be leased."""
 
     base_offset: int
+    includes_delayed: bool = False
     group_count: int = 0
     indexed_bits: int = 0
     keyless_bits: int = 0
@@ -91,18 +95,30 @@ class KeyOrderPolicy:
         self._former_heads: dict[int, int] = {}  # keys by offset, which save new leases a read
         self._changed_keys: deque[int] = deque()  # these may have a new head
         self._postponed: list[tuple[int, int]] = []  # heap of offset and key beyond the horizon
+        self._is_fifo = False
+        self._delayed_rows: dict[int, int] = {}  # by row: its first unindexed delayed record
+        self._delayed_from = sys.maxsize  # in a FIFO queue, the lowest of those offsets
+
+    def configure(self, *, is_fifo: bool) -> None:
+        self._is_fifo = is_fifo
 
     @property
     def has_work(self) -> bool:
-        return bool(self.new_leases or self._new_rows or self._changed_keys or self._postponed)
+        has_postponed = self._postponed and not self._waits_for_delayed
+        return bool(self.new_leases or self._new_rows or self._changed_keys or has_postponed)
+
+    @property
+    def _waits_for_delayed(self) -> bool:
+        return bool(self._postponed) and self._postponed[0][0] >= self._delayed_from
 
     @property
     def is_indexing(self) -> bool:
         return bool(self._new_rows)
 
-    @property
-    def is_full(self) -> bool:
-        return self.group_count >= KEY_GROUPS_MAX
+    def can_promote(self, *, is_starved: bool) -> bool:
+        """Returns whether the index takes records that have become due. In a FIFO queue, all
+        others may be waiting for them."""
+        return self.group_count < KEY_GROUPS_MAX or (self._is_fifo and is_starved)
 
     def has_capacity(self, *, is_starved: bool) -> bool:
         """Returns whether more records should be classified."""
@@ -118,13 +134,17 @@ class KeyOrderPolicy:
                 offsets = offsets_of(indexed.base_offset, gone)
                 keys = map(indexed.head_keys.pop, offsets)
                 self._former_heads.update(zip(offsets, keys, strict=True))
+        self._delayed_rows.pop(row_id, None)
         if row is None:
             if indexed is not None:
                 del self._rows[row_id]
                 self.group_count -= indexed.group_count
                 self._stale_groups += indexed.group_count
-        elif bits := self._unindexed(row_id, row):
+            return
+        if bits := self._unindexed(row_id, row):
             heappush(self._new_rows, (row.base_offset + first_bit(bits), row_id))
+        if row.due_at_ms and (delayed := row.bits ^ self._indexable(row_id, row)):
+            self._delayed_rows[row_id] = row.base_offset + first_bit(delayed)
 
     def eligible(self, row_id: int, _row: Waiting, /) -> int:
         indexed = self._rows.get(row_id)
@@ -207,8 +227,12 @@ class KeyOrderPolicy:
         if self._new_rows:
             first_unindexed, _ = self._new_rows[0]
             horizon = min(horizon, first_unindexed)
-        self._horizon = horizon
-        self._update_heads(horizon)
+        delayed_offsets = self._delayed_rows.values() if self._is_fifo else ()
+        self._delayed_from = min(delayed_offsets, default=sys.maxsize)
+        self._horizon = min(horizon, self._delayed_from)
+        self._update_heads(self._horizon)
+        if self._waits_for_delayed and self.group_count < KEY_GROUPS_MAX // 2:
+            self._include_first_delayed_row()
         if self._unswept_keys or self._stale_groups > KEY_GROUPS_MAX // 5:
             self._sweep()
 
@@ -225,6 +249,13 @@ class KeyOrderPolicy:
             count = min(len(changed), _KEYS_PER_STEP)
             budget.spend(RECORD_US * count)
             self._find_heads([changed.popleft() for _ in range(count)], horizon)
+
+    def _include_first_delayed_row(self) -> None:
+        """Schedules the indexing of delayed records, which then block only their own keys."""
+        row_id = min(self._delayed_rows, key=self._delayed_rows.__getitem__)
+        row = self._queue.waiting[row_id]
+        self._rows.setdefault(row_id, _IndexedRow(row.base_offset)).includes_delayed = True
+        self.track(row_id, row)
 
     def _sweep(self) -> None:
         """Frees stale groups for one time slice. Those of a blocked key never reach the top."""
@@ -303,11 +334,16 @@ class KeyOrderPolicy:
 
     def _unindexed(self, row_id: int, row: Waiting) -> int:
         """Returns the row's records that belong in the index and are not there yet."""
-        bits = row.bits
-        if not row.history.delivery_count:  # only a retry blocks its key before it is due
-            bits &= self._delay.eligible(row_id, row)
+        bits = self._indexable(row_id, row)
         indexed = self._rows.get(row_id)
         return bits if indexed is None else bits & ~indexed.indexed_bits
+
+    def _indexable(self, row_id: int, row: Waiting) -> int:
+        """Returns the row's records that block their keys. A retry does so before it is due."""
+        indexed = self._rows.get(row_id)
+        if row.history.delivery_count or (indexed is not None and indexed.includes_delayed):
+            return row.bits
+        return row.bits & self._delay.eligible(row_id, row)
 
     def _index_next_row(self, has_time: Callable[[], bool]) -> None:
         _, row_id = self._new_rows[0]

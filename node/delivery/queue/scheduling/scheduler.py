@@ -911,7 +911,8 @@ class LeaseScheduler:
         `_can_classify`, so that new records cannot starve them."""
         queue = self._queue
         backlog = self.backlog
-        if backlog.key_order is not None and backlog.key_order.is_full:
+        key_order = backlog.key_order
+        if key_order is not None and not key_order.can_promote(is_starved=not backlog.ready):
             return False
         if backlog.ready and not self.targeting.is_selecting:
             return queue.row_count <= QUEUE_ROWS_MAX * 6 // 10

@@ -178,6 +178,7 @@ class QueueSettings:
     rules: QueueRules | None = None
     is_declared: bool = False  # DeclareQueue created it, so it has rules and a strict order.
     is_quorum: bool = False  # It was declared as RabbitMQ's quorum queue.
+    is_fifo: bool = False  # An SQS FIFO queue, where a delayed record blocks its key.
     ack_timeout_ms: int = 0
     high_priority_from: int = 0  # If it is set, the queue has two priorities.
     by_policy: frozenset[str] = frozenset()  # the fields of PolicySettings that a policy decides
@@ -236,6 +237,7 @@ _DERIVED_FIELDS = (
     "rules",
     "is_declared",
     "is_quorum",
+    "is_fifo",
     "ack_timeout_ms",
     "high_priority_from",
     "by_policy",
