@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from cluster.calls import PeerCalls, PeerMethod, peer_method
 from cluster.claims import Claims, MistakenFounding
-from cluster.cluster_time import ClusterTime, SavedTime
+from cluster.cluster_time import NO_JUMP, ClusterTime, IgnoredJump, SavedTime
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.apply_members import refuse_worker
@@ -75,6 +75,7 @@ from cluster.v1 import calls_pb2 as pb
 
 __all__ = [
     "MEMBERSHIP_KEY",
+    "NO_JUMP",
     "OF_ONE_GROUP",
     "Bootstrap",
     "CatalogMachine",
@@ -89,6 +90,7 @@ __all__ = [
     "ControllerUnavailable",
     "Group",
     "HostOptions",
+    "IgnoredJump",
     "Leadership",
     "Membership",
     "MistakenFounding",

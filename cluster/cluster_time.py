@@ -5,6 +5,9 @@
 The median hides a wrong clock on a minority of the nodes. If most clocks jump together, nothing
 tells an error from the correction of one. The cluster then ignores the jump for a minute, follows
 it, and waits for a grace period before the skipped time counts toward deleting anything.
+
+What is published during that minute is dated by the later of the two times, so that it does not
+age when the cluster follows.
 """
 
 from __future__ import annotations
@@ -88,6 +91,45 @@ class SteadyClock:
             self.unconfirmed_ms, self.is_downtime = 0, False
 
 
+class IgnoredJump(NamedTuple):
+    """Describes how far the system clocks are ahead of or behind the cluster's time, since the
+    cluster time `began_ms`. They may jump again, so `least_ahead_ms` is the lowest `ahead_ms`."""
+
+    ahead_ms: int = 0
+    behind_ms: int = 0
+    began_ms: int = 0
+    least_ahead_ms: int = 0
+
+    def precedes(self, date_ms: int) -> bool:
+        """Returns whether something with this date was published after the jump."""
+        return date_ms >= self.began_ms + self.least_ahead_ms - STEP_MS_MAX // 2
+
+    def undated_ms(self, date_ms: int) -> int:
+        """Converts the date of a publish to the cluster's time."""
+        is_ahead = self.ahead_ms and self.precedes(date_ms)
+        return date_ms - self.least_ahead_ms if is_ahead else date_ms
+
+    def postponed_ms(self, time_ms: int) -> int:
+        """Returns the cluster time at which `time_ms` has passed also by clocks that went back, or
+        at which the cluster has followed them. 0 stands for no time."""
+        followed_ms = self.began_ms + IGNORE_JUMP_MS + STEP_MS_MAX
+        return time_ms and max(time_ms, min(time_ms + self.behind_ms, followed_ms))
+
+    def updated(self, size_ms: int, now_ms: int) -> IgnoredJump:
+        """Takes the present distance of the system clocks, which is negative if they are behind."""
+        if size_ms > 0 and self.ahead_ms:
+            return self._replace(ahead_ms=size_ms, least_ahead_ms=min(size_ms, self.least_ahead_ms))
+        if size_ms > 0:
+            return IgnoredJump(ahead_ms=size_ms, began_ms=now_ms, least_ahead_ms=size_ms)
+        if size_ms < 0:
+            began_ms = self.began_ms if self.behind_ms else now_ms
+            return IgnoredJump(behind_ms=-size_ms, began_ms=began_ms)
+        return NO_JUMP
+
+
+NO_JUMP = IgnoredJump()
+
+
 class _Bases(NamedTuple):
     """Holds three times of a node, each minus the local monotonic clock."""
 
@@ -106,6 +148,7 @@ class ClusterTime:
     def __init__(self, clock: Clock, *, grace_ms: int) -> None:
         self.own = SteadyClock(clock, grace_ms=grace_ms)
         self.jump_ms = self.unconfirmed_ms = 0
+        self.ignored = NO_JUMP
         self.machines: dict[int, int] = {}  # see machine_median
         self._clock = clock
         self._grace_ms = grace_ms
@@ -128,6 +171,26 @@ class ClusterTime:
         """Returns the time by which data may be deleted for its age."""
         return self.now_ms() - self.unconfirmed_ms
 
+    def date_ms(self) -> int:
+        """Returns the time from which a TTL or a delay that begins now must count."""
+        self.offset_ms()  # This notices a jump since the last tick.
+        return self.now_ms() + self.ignored.ahead_ms
+
+    def now_like_ms(self, time_ms: int) -> int:
+        """Returns the present by the clock from which `time_ms` seems to come: `now_ms()`, or the
+        system clocks if their jump is being ignored and they are closer to it."""
+        system_ms = self.date_ms() - self.ignored.behind_ms
+        now_ms = self.now_ms()
+        return system_ms if abs(time_ms - system_ms) < abs(time_ms - now_ms) else now_ms
+
+    def now_after_ms(self, date_ms: int) -> int:
+        """Returns the present for comparison with a time that was derived from `date_ms()`."""
+        return self.now_like_ms(date_ms) if self.ignored.ahead_ms else self.now_ms()
+
+    def has_passed(self, time_ms: int) -> bool:
+        """Returns whether a time of any of the clocks has passed. 0 stands for never."""
+        return 0 < time_ms <= self.now_ms() - self.ignored.behind_ms
+
     def real_wait_ms(self, wait_ms: float) -> float:
         """Returns how soon the confirmed time may have advanced by this much."""
         if self.unconfirmed_ms <= 0:
@@ -137,7 +200,10 @@ class ClusterTime:
 
     def offset_ms(self) -> int:
         """Returns the system clock minus `now_ms()`."""
-        return self._clock.wall_ms() - self._clock.monotonic_ms() - self._base_ms
+        system_base_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
+        if not -STEP_MS_MAX <= system_base_ms - self.own.system_base_ms <= STEP_MS_MAX:
+            self.tick()  # After a wake-up, requests can be served before the next tick.
+        return system_base_ms - self._base_ms
 
     def resume(self, saved: SavedTime) -> None:
         self.own.resume(saved)
@@ -165,6 +231,7 @@ class ClusterTime:
             machine_median(dict(zip(nodes, values, strict=True)), self.machines)
             for values in zip(*nodes.values(), strict=True)
         ]
+        self.ignored = self.ignored.updated(_as_jump_ms(system_ms - self._base_ms), self.now_ms())
         self.unconfirmed_ms = _as_jump_ms(self._base_ms - confirmed_ms)
         jump_ms = _as_jump_ms(system_ms - confirmed_ms) or self.unconfirmed_ms
         if _as_jump_ms(jump_ms - self.jump_ms):

@@ -7,11 +7,12 @@ Such a call authenticates the caller (`admit`), checks its rights (`authorize`) 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import InitVar, dataclass
 from functools import partial
 
+from cluster.api import ClusterTime
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.callers import CallerApi
 from node.api.access.rules import (
@@ -94,7 +95,7 @@ class BrokerApi:
     mirrors: MirrorApi
     mqtt: MqttApi
     mqtt_admin: MqttAdminApi
-    wall_ms: Callable[[], int]
+    time: ClusterTime
     # Adapters cannot reach these, because the services check no rights.
     read: InitVar[ReadService]
     delivery: InitVar[ConsumeService]
@@ -103,6 +104,7 @@ class BrokerApi:
     def __post_init__(
         self, read: ReadService, delivery: ConsumeService, admission: Admission
     ) -> None:
+        self.wall_ms = self.time.now_ms
         self._read = read
         self.read_ahead = read.ahead
         self._consume = delivery

@@ -61,12 +61,12 @@ def append_batch(machine: Partition, index: int, append: c.Append) -> c.Outcome:
 
     start_bytes = machine.stored_bytes_ever
     machine.stored_bytes_ever += len(append.batch)
-    created_min_ms, created_max_ms = _created_range(append, machine.wall_time_ms)
+    created_min_ms, created_max_ms = _created_range(append, machine.append_time_ms)
     effect = c.RecordsAppended(
         index,
         base_offset,
         record_count,
-        machine.wall_time_ms,
+        machine.append_time_ms,
         created_min_ms,
         created_max_ms,
         start_bytes,
@@ -88,7 +88,7 @@ def _assign_redis_ids(machine: Partition, append: c.Append, effect: c.RecordsApp
     """
     entries = machine.entries
     decided_id = entries.decided_id if machine.transactions.writing else 0
-    time_bits = machine.wall_time_ms << 64
+    time_bits = machine.append_time_ms << 64
     first_id = time_bits | effect.base_offset
     if first_id > entries.last_id:
         entries.last_id = time_bits | (machine.next_offset - 1)
@@ -107,7 +107,7 @@ def _assign_offsets(machine: Partition, append: c.Append) -> c.Appended | c.Comm
         return answer
     count = append.record_count
     base_offset = machine.next_offset
-    now_ms = machine.wall_time_ms
+    now_ms = machine.append_time_ms
     if append.producer is not None:
         _advance_sequence(machine, append.producer, append, base_offset, now_ms)
     if append.dedup_id:
@@ -167,7 +167,7 @@ def _assign_parts(machine: Partition, append: c.Append) -> tuple[c.Reply, int]:
     record that was a duplicate or was refused."""
     ids = append.dedup_ids
     base_offset = machine.next_offset
-    now_ms = machine.wall_time_ms
+    now_ms = machine.append_time_ms
     assert len(ids) == append.record_count, f"{len(ids)} ids for {append.record_count} records"
     if (
         append.producer is None

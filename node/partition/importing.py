@@ -98,7 +98,7 @@ def _adopt_state(machine: Partition, state: Partition) -> None:
     machine.next_offset = state.next_offset
     machine.stable_offset = machine.next_offset
     machine.log_time_ms = max(machine.log_time_ms, state.log_time_ms)
-    machine.wall_time_ms = max(machine.wall_time_ms, state.wall_time_ms)
+    machine.advance_wall_time(state.append_time_ms)
     state.producers.succeed(machine.producers)
     state.positions.succeed(machine.positions)
     machine.settings = state.settings

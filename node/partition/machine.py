@@ -26,6 +26,7 @@ from node.partition.redis_streams.changes import add_entries, change_entries
 from node.partition.upgrading import raise_machine_version, set_machine_version
 
 _LOST_IDS_MAX = 1 << 32  # lease ids or generations that a lost majority may have issued
+_DATED_COMMANDS = frozenset((c.Append, c.ChangeEntries, c.CorrectTime))
 _READ_ONLY = c.CommandRefused(c.Reason.READ_ONLY, "the partition is a mirror's copy")
 _NOT_NEXT = c.CommandRefused(c.Reason.OPERATION_CONFLICT, "it is not the next entry of the source")
 
@@ -69,6 +70,8 @@ class PartitionMachine(Partition):
     def _dispatch(self, index: int, command: c.Command) -> c.Outcome:
         """Applies the frequent commands, which are tested first because a `match` is slower."""
         self._advance_clocks(command.stamp)
+        if command.stamp.ahead_ms and type(command) in _DATED_COMMANDS:
+            self.append_time_ms = max(self.append_time_ms, command.stamp.date_ms)
         if type(command) is c.Append:
             if command.entries:
                 return add_entries(self, command, partial(appending.append_batch, self, index))
@@ -195,19 +198,25 @@ class PartitionMachine(Partition):
             self.log_time_ms = stamp.log_time_ms
         if stamp.wall_time_ms > self.wall_time_ms:
             self.wall_time_ms = stamp.wall_time_ms
+        if stamp.wall_time_ms > self.append_time_ms:
+            self.append_time_ms = stamp.wall_time_ms
 
     def _correct_time(self, stamp: c.Stamp) -> c.Noted:
-        """Sets the wall time back to that of the stamp, or revokes corrections that proved
-        wrong."""
+        """Sets the wall time and the dates back to those of the stamp, or revokes corrections that
+        proved wrong."""
         now = c.Stamp(self.log_time_ms, stamp.wall_time_ms)
         step_ms = self.wall_time_ms - now.wall_time_ms
-        if step_ms:
+        if date_step_ms := self.append_time_ms - stamp.date_ms:
             self.time_corrections.add(
-                now, step_ms, first_offset=self.first_offset, next_offset=self.next_offset
+                c.Stamp(self.log_time_ms, stamp.date_ms),
+                date_step_ms,
+                first_offset=self.first_offset,
+                next_offset=self.next_offset,
             )
         else:
             self.time_corrections.revoke_refuted(now)
         self.wall_time_ms = now.wall_time_ms
+        self.append_time_ms = stamp.date_ms
         self.compaction.restart_retention(now.wall_time_ms)
         self.transactions.correct_time(now.wall_time_ms)
         for queue in self.queues:

@@ -59,6 +59,7 @@ CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
 # expired producer id; first and next dedup number; the settings in their order
 _CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
+_DATE_LAYOUT = struct.Struct("<Q")  # the append time, which follows only if it is not the wall time
 _settings_of = attrgetter(*c.Settings.__match_args__)
 # The attribute of each table, by the first part of its segment names.
 TABLES = {
@@ -95,6 +96,8 @@ class Partition:
     No hole begins at `first_offset`. `log_time_ms` never decreases, and `wall_time_ms` only by
     CorrectTime. `stored_bytes_ever` is the size of all batches, including trimmed ones.
 
+    `append_time_ms` dates the next record. It is the wall time, unless a Stamp was ahead of that.
+
     `stable_offset` is the first offset of the oldest open transaction, or else `next_offset`. Only
     the records below it may be delivered, settled, compacted or trimmed.
     """
@@ -110,6 +113,7 @@ class Partition:
         self.first_offset = 0
         self.log_time_ms = 0
         self.wall_time_ms = 0
+        self.append_time_ms = 0
         self.stored_bytes_ever = 0
         self.settings = c.Settings()
         self.producers = Producers()
@@ -260,6 +264,10 @@ class Partition:
         names = [name for table in self._tables().values() for name, _ in table.freeze()]
         return tuple(dict.fromkeys((*self._stale_segments, *names)))
 
+    def advance_wall_time(self, wall_time_ms: int) -> None:
+        self.wall_time_ms = max(self.wall_time_ms, wall_time_ms)
+        self.append_time_ms = max(self.append_time_ms, wall_time_ms)
+
     def become(self, state: Partition, stale: tuple[bytes, ...] | None = None) -> None:
         """Replaces the whole state. The next freeze deletes the segments of the former one, which
         are those of `segment_names` by default."""
@@ -318,7 +326,7 @@ class Partition:
         self.stable_offset = self.transactions.stable_offset(self.visible_end)
 
     def _encode_core(self) -> bytes:
-        return _CORE_LAYOUT.pack(
+        core = _CORE_LAYOUT.pack(
             FORMAT_VERSION,
             self.machine_version,
             self.next_offset,
@@ -329,13 +337,16 @@ class Partition:
             *self._table_bounds(),
             *_settings_of(self.settings),
         )
+        is_ahead = self.append_time_ms > self.wall_time_ms
+        return core + _DATE_LAYOUT.pack(self.append_time_ms) if is_ahead else core
 
     def _decode_core(self, data: bytes) -> None:
         check_version(CORE, data)
         # This check comes first, because a newer version may write a different length.
         machine_version = int.from_bytes(data[1:5], "little")
         c.check_machine_version(machine_version)
-        if len(data) != _CORE_LAYOUT.size:
+        is_ahead = len(data) == _CORE_LAYOUT.size + _DATE_LAYOUT.size
+        if len(data) != _CORE_LAYOUT.size and not is_ahead:
             raise UnknownFormat(f"core segment has {len(data)} bytes, not {_CORE_LAYOUT.size}")
         (
             _,
@@ -349,7 +360,10 @@ class Partition:
             dedup_first,
             dedup_next,
             *settings,
-        ) = _CORE_LAYOUT.unpack(data)
+        ) = _CORE_LAYOUT.unpack_from(data)
+        self.append_time_ms = self.wall_time_ms
+        if is_ahead:
+            (self.append_time_ms,) = _DATE_LAYOUT.unpack_from(data, _CORE_LAYOUT.size)
         self._prepare_tables(expired_id, dedup_first, dedup_next)
         self.settings = c.Settings(*settings)
         self.settings.dedup_overflow = c.DedupOverflow(self.settings.dedup_overflow)

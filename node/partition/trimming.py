@@ -125,7 +125,7 @@ def compact(machine: Partition, command: c.Compact | c.EndCompaction) -> c.Outco
         text = f"compaction needs machine version {features.COMPACTION}"
         return c.CommandRefused(c.Reason.FEATURE_NOT_ENABLED, text), ()
     if isinstance(command, c.EndCompaction):
-        machine.compaction.end_round(command, machine.wall_time_ms)
+        machine.compaction.end_round(command, machine.append_time_ms)
         return c.RecordsCompacted(), ()
     base = command.base_offset
     assert base % CHUNK_OFFSETS == 0, f"no chunk begins at {base}"

@@ -10,7 +10,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from cluster.api import Bootstrap, CatalogMachine, Cluster, ClusterOptions, Platform
+from cluster import features
+from cluster.api import (
+    NO_JUMP,
+    Bootstrap,
+    CatalogMachine,
+    Cluster,
+    ClusterOptions,
+    IgnoredJump,
+    Platform,
+)
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import LogStore, SnapshotStore, StorageError
 from cluster.pages import PageUsage
@@ -183,6 +192,12 @@ class Broker:
         await self.cluster.stop()
         self.router.instances.close()
 
+    def _ignored_jump(self) -> IgnoredJump:
+        jump = self.cluster.time.ignored
+        if jump.ahead_ms and self.catalog.counters.machine_version < features.DATES_AHEAD:
+            return NO_JUMP  # Older nodes would date the same records differently.
+        return jump
+
     def _time_went_back(self) -> None:
         self._tasks.start(wake_parked(self.cluster, self.catalog), name="wake parked")
 
@@ -228,6 +243,7 @@ class Broker:
                 clock=self.cluster.running_clock,
                 offset_ms=self.cluster.time.offset_ms,
                 unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
+                ignored_jump=self._ignored_jump,
                 uptime_since_ms=self._uptime.since_ms,
                 request_correction=self._corrector.request,
                 skew_ms_max=self._options.clock_skew_ms_max,

@@ -215,6 +215,7 @@ class Services:
         self._options = options
         self._has_remote_store = has_remote_store
         self._random = cluster.platform.random
+        self._time = cluster.time
         self._wall_ms = cluster.time.now_ms
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
         self._barrier = TopologyBarrier(cluster, self._tasks)
@@ -460,7 +461,7 @@ class Services:
     def _new_stream_views(self) -> StreamViews:
         reports = self._consuming.reader_reports
         catalog = self._router.catalog
-        readers = TopicReaders(self._reading, reports, catalog, self._wall_ms, self._tasks)
+        readers = TopicReaders(self._reading, reports, catalog, self._time, self._tasks)
         return StreamViews(self._cluster, self._router, readers)
 
     def _build_mqtt(self) -> None:
@@ -493,7 +494,7 @@ class Services:
             router,
             self._access,
             plan_topic=plan_topic,
-            publish_will=partial(publish_will, mqtt_router, now_ms, admit),
+            publish_will=partial(publish_will, mqtt_router, cluster.time.date_ms, admit),
             on_abandoned=sessions.abandon,
             tasks=tasks,
         )
@@ -616,7 +617,7 @@ class Services:
             mqtt_admin=mqtt_admin,
             callers=CallerApi(admission, self._logins),
             admission=admission,
-            wall_ms=self._wall_ms,
+            time=self._time,
         )
 
     def _new_provisioning_api(
@@ -691,10 +692,10 @@ class Services:
         router = self._router
         transactions = self._transactions
         counters = self._counters
-        wall_ms = self._wall_ms
+        time = self._time
         admit = partial(admit_occurrences, self._admission, self._usage)
-        service = ScheduleService(router, self._objects, transactions, self._random, wall_ms)
-        rounds = RoundRunner(service, self._access, transactions, admit, wall_ms, counters)
+        service = ScheduleService(router, self._objects, transactions, self._random, time)
+        rounds = RoundRunner(service, self._access, transactions, admit, time, counters)
         self._mirror_context.handed_over.append(rounds.conclude_handed_over)
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)

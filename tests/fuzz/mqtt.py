@@ -14,6 +14,7 @@ from typing import Any, cast
 
 from google.protobuf.message import DecodeError
 
+from cluster.cluster_time import ClusterTime
 from jepsen.clients import mqtt_packets as p
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
@@ -33,7 +34,7 @@ from node.protocols.mqtt.reasons import MqttError
 from node.protocols.mqtt.server import MqttServer
 from quorumq.v1.records_pb2 import Record
 from tests.fuzz.target import FuzzTarget
-from tests.simulation.loop import run_simulation
+from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.mqtt.client import MqttClient
 
 _CONFIG = NodeConfig(node_id=1, data_dir=Path("unused"))
@@ -142,10 +143,11 @@ def check_connection(data: bytes) -> bool:
         failures, echo = list[BaseException](), _Echo()
         callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
         callers.challenge = _challenge
+        time = ClusterTime(SimClock(), grace_ms=0)
         node = ServerParts(
             config=_CONFIG,
             version="",
-            api=cast("Any", SimpleNamespace(callers=callers, mqtt=echo)),
+            api=cast("Any", SimpleNamespace(callers=callers, mqtt=echo, time=time)),
             counters=NodeCounters(),
             registry=ConnectionRegistry(),
             cluster_id=str,

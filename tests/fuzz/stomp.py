@@ -11,6 +11,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+from cluster.cluster_time import ClusterTime
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
 from node.api.context import RequestContext
@@ -27,7 +28,7 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 from tests.fuzz.target import FuzzTarget
-from tests.simulation.loop import run_simulation
+from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.stomp.client import StompClient
 
 # In these scripts, `;` separates frames and a space separates lines.
@@ -132,6 +133,7 @@ def check_connection(data: bytes) -> bool:
         failures = list[BaseException]()
         callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
         api = SimpleNamespace(callers=callers, destinations=None, work=PacedWork(WorkBudget()))
+        api.time = ClusterTime(SimClock(), grace_ms=0)
         node = ServerParts(
             config=_CONFIG,
             version="",

@@ -95,11 +95,10 @@ class StreamExpiry:
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         """Makes any change to a stream, and resets its timer if the deadline may have moved."""
         change = request.change
-        store = local.store
         if change.expiry_rules:
             await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
             for rule in change.expiry_rules:
-                if not rule.is_relative and NEVER < rule.ms <= store.confirmed_ms():
+                if not rule.is_relative and NEVER < rule.ms <= _passed_ms(local):
                     rule.ms = EXPIRED
         try:
             return await self._change_entries(local, request)
@@ -121,7 +120,10 @@ class StreamExpiry:
         await await_transactions(store, lambda: bool(store.machine.entries.expiry.undecided))
         self._refuse_if_due(local)
         deadline_ms = store.machine.entries.expiry.committed_ms
-        return pb.StreamDeadline(deadline_ms=deadline_ms, now_ms=store.stamp().wall_time_ms)
+        now = store.stamp()
+        is_dated_ahead = store.clock.ignored_jump().precedes(deadline_ms)
+        now_ms = now.date_ms if is_dated_ahead else now.wall_time_ms
+        return pb.StreamDeadline(deadline_ms=deadline_ms, now_ms=now_ms)
 
     async def await_removals(self) -> None:
         """Waits at most FRESH_S for the deletion of the streams that any node has found due."""
@@ -233,9 +235,15 @@ async def propose_change(local: LocalReplica, change: pb.EntryChange) -> pb.Entr
     return pb.EntryResult.FromString(reply.result)
 
 
+def _passed_ms(local: LocalReplica) -> int:
+    """Returns the latest deadline that has certainly passed. A client may have taken it from a
+    clock whose jump back the cluster ignores so far."""
+    return local.store.confirmed_ms() - local.store.clock.ignored_jump().behind_ms
+
+
 def _time_to_review_s(local: LocalReplica, deadline_ms: int) -> float:
     """Returns the time until the deadline, or less if confirmed time may jump ahead."""
-    confirmed_ms = local.store.confirmed_ms()
+    confirmed_ms = _passed_ms(local)
     is_lagging = local.store.stamp().wall_time_ms - confirmed_ms > _LAG_MS_MAX
     wait_s_max = _LAG_MS_MAX / 1000 if is_lagging else _WAIT_S_MAX
     return min((deadline_ms - confirmed_ms) / 1000, wait_s_max)
@@ -257,4 +265,4 @@ def _is_due(local: LocalReplica) -> bool:
     deadline_ms = store.machine.entries.expiry.earliest_ms
     if deadline_ms == NEVER or not store.leader_term:
         return False
-    return deadline_ms == EXPIRED or deadline_ms <= store.confirmed_ms()
+    return deadline_ms == EXPIRED or deadline_ms <= _passed_ms(local)

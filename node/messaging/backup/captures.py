@@ -242,7 +242,7 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
     )
     summary.compacted_records = unrestored_records(machine)
     summary.compaction_serial = machine.compaction_serial
-    summary.wall_time_ms = machine.wall_time_ms
+    summary.wall_time_ms = machine.append_time_ms
     summary.next_offset = machine.visible_end
     summary.index = machine.applied_index
     summary.letters_digest = letters_digest(machine)

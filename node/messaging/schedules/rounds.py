@@ -17,6 +17,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
 
+from cluster.api import ClusterTime
 from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
@@ -56,7 +57,7 @@ class RoundRunner:
     access: CatalogAccess
     transactions: TransactionService
     admit: Admit
-    wall_ms: Callable[[], int]
+    time: ClusterTime
     counters: NodeCounters
 
     async def run(self, schedule: Schedule) -> bool:
@@ -67,7 +68,7 @@ class RoundRunner:
         if not self.service.is_current(schedule) or self.service.directory.is_read_only(schedule):
             return True
         if schedule.is_pending:
-            is_abandoned = abs(self.wall_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
+            is_abandoned = abs(self.time.now_ms() - schedule.planned_at_ms) > PENDING_MS_MAX
             return await self.service.resolve(
                 schedule, Deadline(_REQUEST_TIMEOUT_S), aborts=is_abandoned
             )
@@ -86,7 +87,7 @@ class RoundRunner:
         """Records what interrupted rounds have stored in the topics that a standby takes over, so
         that it does not repeat those occurrences. Raises RequestRefused."""
         directory = self.service.directory
-        due_ms = self.wall_ms() + _CLOCK_SKEW_MS
+        due_ms = self.time.date_ms() + _CLOCK_SKEW_MS
 
         async def conclude(key: str) -> None:
             while True:
@@ -134,10 +135,10 @@ class RoundRunner:
             [occurrence(stored, *after_batch.take()) for _ in range(stored.progress.batch_count)]
         )
         step = pb.TransactRequest(number=stored.progress.transaction)
-        now_ms = self.wall_ms()
+        now_ms = self.time.now_after_ms(stored.progress.planned_at_ms)
         # If rounds could skip twice in a row, slow ones might never publish.
         skips = not stored.progress.has_skipped and before_batch.has_missed(now_ms)
-        if skips or is_corrected(schedule.planned_at_ms, now_ms):
+        if skips or is_corrected(stored.progress.planned_at_ms, now_ms):
             # An earlier round may have committed it, which the answer to an abort reveals.
             step.end = pb.TRANSACTION_END_ABORT
         else:
@@ -188,8 +189,8 @@ class RoundRunner:
         self, schedule: Schedule, timeline: Timeline, *, has_published: bool
     ) -> ScheduleProgress:
         """Returns the progress with the next round's transaction and number of occurrences."""
-        now_ms = self.wall_ms()
         progress = timeline.progress
+        now_ms = self.time.now_after_ms(progress.planned_at_ms)
         timeline.plan(now_ms)
         has_skipped = progress.skipped_count > schedule.stored.progress.skipped_count
         # The flag makes the next round publish, once a round has only skipped and has caught up.
@@ -209,7 +210,7 @@ class RoundRunner:
             progress.blocked.CopyFrom(Error(reason=error.reason, message=message))
             if error.HasField("limit"):
                 progress.blocked.limit.CopyFrom(error.limit)
-        progress.blocked_at_ms = progress.blocked_at_ms or self.wall_ms()
+        progress.blocked_at_ms = progress.blocked_at_ms or self.time.now_ms()
         progress.has_skipped = False
         return progress
 

@@ -15,7 +15,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 
 from cluster import features
-from cluster.api import RandomSource
+from cluster.api import ClusterTime, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.messaging.queues.replicated.directory import QueueDirectory
@@ -57,7 +57,7 @@ class ScheduleService:
     objects: CatalogObjects
     transactions: TransactionService
     random: RandomSource
-    wall_ms: Callable[[], int]
+    time: ClusterTime
 
     def __post_init__(self) -> None:
         self.directory = ScheduleDirectory(self.router.catalog)
@@ -206,7 +206,7 @@ class ScheduleService:
             stored.digest = hashlib.sha256(f"{request.topic} ".encode() + contents).digest()
         stored.creator.CopyFrom(creator)
         stored.awaited_session = awaited_session
-        stored.progress.CopyFrom(first_progress(request.timing, self.wall_ms()))
+        stored.progress.CopyFrom(first_progress(request.timing, self.time.date_ms()))
         excess = stored.ByteSize() + _PROGRESS_BYTES_MAX - OBJECT_BYTES_MAX
         if excess > 0:
             text = f"with its names and its creator's groups, it has {excess} bytes too many"

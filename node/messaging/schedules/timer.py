@@ -17,11 +17,11 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple
 
-from cluster.api import Cluster, TokenBucket
+from cluster.api import Cluster, ClusterTime, TokenBucket
 from cluster.tasks import TaskGroup
 from node.base.background.leading import while_leading
 from node.base.background.timing import RETRY_S, backoff_s, wait_at_most
@@ -107,7 +107,10 @@ class ScheduleTimer:
 
     def _search(self, schedules: Collection[Schedule]) -> float:
         """Queues the due schedules, and returns the seconds until the next search."""
-        now_ms = self.cluster.time.now_ms()
+        time = self.cluster.time
+        now_ms = time.now_ms()
+        if time.ignored.ahead_ms:
+            schedules = [_in_cluster_time(schedule, time) for schedule in schedules]
         unresolved = _pending_too_long(schedules, now_ms)
         committed = [schedule for schedule in schedules if not schedule.is_pending]
         unfinished = [schedule for schedule in committed if schedule.next_at_ms]
@@ -182,6 +185,17 @@ class ScheduleTimer:
             failures = earlier.failures + 1 if earlier else 1
             retry_at = self._now() + backoff_s(failures, RETRY_S, RETRY_S_MAX)
             self._retries[number] = _Retry(retry_at, failures)
+
+
+def _in_cluster_time(schedule: Schedule, time: ClusterTime) -> Schedule:
+    """Converts the times of a schedule that was created after a forward jump of the clocks, which
+    the cluster's time does not follow yet."""
+    ahead_ms = time.now_after_ms(schedule.planned_at_ms) - time.now_ms()
+    return replace(
+        schedule,
+        next_at_ms=schedule.next_at_ms and schedule.next_at_ms - ahead_ms,
+        planned_at_ms=schedule.planned_at_ms - ahead_ms,
+    )
 
 
 def _pending_too_long(schedules: Collection[Schedule], now_ms: int) -> list[Schedule]:

@@ -1,6 +1,6 @@
 """Defines the limits, time stamps and refusals that all commands share."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Self
 
@@ -63,10 +63,18 @@ class Reason(StrEnum):
 @dataclass(slots=True)
 class Stamp:
     """Carries the proposing leader's clocks, so that replicas never read their own. Log time drives
-    expiry and never jumps; wall time dates records. Only CorrectTime lets it decrease."""
+    expiry and never jumps; wall time dates records. Only CorrectTime lets it decrease.
+
+    While the cluster ignores a forward jump of the clocks, records are dated `ahead_ms` later.
+    """
 
     log_time_ms: int
     wall_time_ms: int
+    ahead_ms: int = field(default=0, kw_only=True)
+
+    @property
+    def date_ms(self) -> int:
+        return self.wall_time_ms + self.ahead_ms
 
 
 UNSTAMPED = Stamp(0, 0)  # for a command that has not been proposed yet

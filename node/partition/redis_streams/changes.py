@@ -187,7 +187,7 @@ def _assign_ids(
     """Gives each entry of a batch its id, or the reason why it is not stored. `own` is the batch's
     transaction."""
     last_id = machine.entries.last_id
-    now_ms = machine.wall_time_ms
+    now_ms = machine.append_time_ms
     first = automatic_id(last_id, now_ms)
     if not add.modes and first + count <= ID_MAX:
         return _Numbering(range(first, first + count))
@@ -282,7 +282,7 @@ def concerns_only_expiry(data: bytes) -> bool:
 
 def repeat_expiry_rules(machine: Partition, append: Append) -> None:
     """Keeps the deadline that an append has set, if salvage may have altered or skipped it."""
-    machine.wall_time_ms = max(machine.wall_time_ms, append.stamp.wall_time_ms)
+    machine.advance_wall_time(append.stamp.date_ms)
     _apply_rules(machine, pb.EntryChange.FromString(append.entries).expiry_rules, None)
 
 
@@ -290,7 +290,7 @@ def _apply_rules(machine: Partition, rules: Sequence[pb.ExpiryRule], own: Key | 
     """Changes the stream's deadline, and returns for each rule whether its conditions held."""
     outcomes = bytearray()
     for rule in rules:
-        base_ms = machine.wall_time_ms if rule.is_relative else 0
+        base_ms = machine.append_time_ms if rule.is_relative else 0
         deadline_ms = min(base_ms + rule.ms, DEADLINE_MS_MAX)
         outcomes.append(machine.entries.expiry.change(deadline_ms, rule.conditions, own))
     return bytes(outcomes)

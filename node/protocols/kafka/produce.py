@@ -282,10 +282,10 @@ class KafkaProduce(KafkaModule):
     ) -> KafkaBatchDecoder:
         bounds = None
         if (limits := target.kafka_limits) is not None:
-            now_ms = self._api.wall_ms()
+            time = self._api.time  # The producer's clock may have jumped with those of the nodes.
             bounds = RecordBounds(
-                earliest_ms=now_ms - limits.timestamp_before_ms,
-                latest_ms=now_ms + limits.timestamp_after_ms,
+                latest_ms=time.date_ms() + limits.timestamp_after_ms,
+                earliest_ms=time.now_ms() - time.ignored.behind_ms - limits.timestamp_before_ms,
                 decompressed_bytes_max=limits.decompressed_record_bytes,
             )
         return KafkaBatchDecoder(

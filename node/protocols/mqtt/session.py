@@ -104,7 +104,7 @@ class Session:
         self.answers: list[_Answer] = []
         self._connection = connection
         self._encoder = encoder
-        self._wall_ms = connection.server.node.wall_ms
+        self._time = connection.server.node.api.time
         self._aliases = TopicAliases()
         self._is_subscribing = False  # Clients expect SUBACK before the first message.
         # These collect the answer to the parts of a SUBSCRIBE or UNSUBSCRIBE.
@@ -144,7 +144,7 @@ class Session:
         if packet.properties:
             topic = self._aliases.topic_of(packet)
             if ttl_ms := ttl_ms_of(packet):
-                expires_at_ms = self._wall_ms() + ttl_ms
+                expires_at_ms = self._time.date_ms() + ttl_ms
         if packet.qos and self._encoder.is_v5:
             self._check_receive_max(packet)
         try:
@@ -342,7 +342,7 @@ class Session:
         """Sends what the session has ready, while the client reads it."""
         connection = self._connection
         client = self.client
-        now_ms = self._wall_ms()
+        now_ms = self._time.now_ms()
         allowance = _DELIVERIES_PER_TURN
         while connection.is_writable and not self._is_subscribing:
             if allowance <= 0:
@@ -355,7 +355,9 @@ class Session:
                 connection.send(self._encoder.acknowledgement(Kind.PUBREL, delivery.packet_id))
                 continue
             allowance -= len(message.user_properties) // _PROPERTIES_PER_DELIVERY
-            packet = self._encoder.publish(delivery, now_ms)
+            expires_at_ms = message.expires_at_ms
+            sent_ms = self._time.now_after_ms(expires_at_ms) if expires_at_ms else now_ms
+            packet = self._encoder.publish(delivery, sent_ms)
             self._was_last_too_large = not packet
             if packet:
                 connection.send(packet)

@@ -85,9 +85,7 @@ class SqsServer(HttpServer):
         )
         self._callers = node.api.callers
         self._counters = node.counters
-        self._protocol = SqsProtocol(
-            node.api, account=config.sqs_account, region=config.sqs_region, wall_ms=node.wall_ms
-        )
+        self._protocol = SqsProtocol(node.api, account=config.sqs_account, region=config.sqs_region)
         # Cancellation ends a long poll as soon as its client disconnects.
         self._server = web.Server(self._serve, handler_cancellation=True)
 

@@ -39,12 +39,10 @@ _Serve = Callable[[SqsCall], Awaitable[Parameters | None]]
 class SqsProtocol:
     """Parses a request, runs its operation and renders the result. It owns no tasks."""
 
-    def __init__(
-        self, api: BrokerApi, *, account: str, region: str, wall_ms: Callable[[], int]
-    ) -> None:
+    def __init__(self, api: BrokerApi, *, account: str, region: str) -> None:
         self._work = api.work
         resolver = QueueResolver(api, account=account, region=region)
-        sender = MessageSender(resolver, wall_ms)
+        sender = MessageSender(resolver)
         settler = MessageSettler(resolver)
         self._receiver = MessageReceiver(resolver)
         # These use this node's copy of the catalog, so they work while the controller is down.

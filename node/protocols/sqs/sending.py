@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.api.auth.permissions import ANONYMOUS
@@ -33,7 +33,7 @@ from node.protocols.sqs.identifiers import UUID_BYTES, uuid_text
 from node.protocols.sqs.message_attributes import TRACE_HEADER, md5_of, md5_of_attributes
 from node.protocols.sqs.messages import SqsMessage, checked_token, sequence_number, to_record
 from node.protocols.sqs.queue_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX
-from node.protocols.sqs.resolver import QueueOperations, QueueResolver
+from node.protocols.sqs.resolver import QueueOperations
 from node.protocols.sqs.shapes import Parameters
 from node.protocols.sqs.sqs_queue import SqsQueue
 from quorumq.v1 import records_pb2 as pb
@@ -51,10 +51,6 @@ class _Outgoing(NamedTuple):
 
 class MessageSender(QueueOperations):
     """Validates messages and passes them to the publisher that all connections share."""
-
-    def __init__(self, resolver: QueueResolver, wall_ms: Callable[[], int]) -> None:
-        super().__init__(resolver)
-        self._wall_ms = wall_ms
 
     async def send_message(self, call: SqsCall) -> Parameters:
         queue = await self._resolver.queue_of(call)
@@ -102,7 +98,7 @@ class MessageSender(QueueOperations):
             message.trace_header = _propagated(call.request.trace_header)
         if call.context.principal is not ANONYMOUS:
             message.sender = call.context.principal.name
-        now_ms = self._wall_ms()
+        now_ms = self._api.time.date_ms()
         dedup_id = ""
         if queue.is_fifo:
             delay_s = queue.delay_s

@@ -7,6 +7,9 @@ The state machine reads no clock. Each command carries a `Stamp` with two times 
     wall time   dates records. It decreases only through a CorrectTime command, which the leader
                 proposes if a wrong clock has moved it into the future.
 
+While the cluster ignores a forward jump of the clocks, a stamp also has its size, and new records
+are dated by the clocks. They need no change if the cluster follows, and a correction otherwise.
+
 A correction sets the stored times back. It is *refuted* if the clocks later show that it was itself
 the mistake, and another CorrectTime command then undoes it.
 """
@@ -16,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster.api import NotLeader
+from cluster.api import NO_JUMP, IgnoredJump, NotLeader
 from cluster.interfaces import Clock
 from node.base.counters import NodeCounters
 from node.partition.commands import CorrectTime, Stamp
@@ -37,6 +40,8 @@ class NodeTime:
     offset_ms: Callable[[], int]
     # This returns how much of a recent jump of the cluster's time must not count as age yet.
     unconfirmed_ms: Callable[[], int] = lambda: 0
+    # This returns the jump of the clocks that the cluster's time does not follow yet.
+    ignored_jump: Callable[[], IgnoredJump] = lambda: NO_JUMP
     # This returns for how long the node has served since a wall time.
     uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0
     # A partition calls this with its id when `due_correction` may return a command.
@@ -52,6 +57,7 @@ class PartitionClock:
 
     def __init__(self, group_id: int, time: NodeTime, counters: NodeCounters) -> None:
         self.node_clock = time.clock
+        self.ignored_jump = time.ignored_jump
         self.corrections = 0  # changes whenever the stored append times may have changed
         self.is_correcting = False  # A CorrectTime command is in flight.
         self._group_id = group_id
@@ -61,6 +67,7 @@ class PartitionClock:
         self._ahead_ms_max = _AHEAD_MS_MAX + 2 * time.skew_ms_max
         self._log_time_offset_ms = 0  # log time minus monotonic time
         self._stamped_wall_ms = 0  # the wall time of the latest stamp
+        self._dated_ms = 0  # the latest date that a record may have been given
 
     def start(self, machine: PartitionMachine) -> None:
         """Starts the clock of a new leader."""
@@ -75,6 +82,7 @@ class PartitionClock:
         """Sets both times to those of the last applied command."""
         self._log_time_offset_ms = machine.log_time_ms - self.node_clock.monotonic_ms()
         self._stamped_wall_ms = machine.wall_time_ms
+        self._dated_ms = machine.append_time_ms
         self.is_correcting = False
 
     def _unlogged_ms(self, machine: PartitionMachine) -> int:
@@ -118,7 +126,14 @@ class PartitionClock:
             self._stamped_wall_ms = wall_ms
         elif wall_ms < self._stamped_wall_ms - self._ahead_ms_max:
             self._time.request_correction(self._group_id)
-        return Stamp(log_time_ms, self._stamped_wall_ms)
+        stamp = Stamp(log_time_ms, self._stamped_wall_ms)
+        stamp.ahead_ms = self.ignored_jump().ahead_ms
+        if wall_ms + stamp.ahead_ms < self._dated_ms - self._ahead_ms_max:
+            self._dated_ms = 0
+            self._time.request_correction(self._group_id)
+        elif stamp.ahead_ms:
+            self._dated_ms = stamp.date_ms
+        return stamp
 
     def parked_stamp(self, machine: PartitionMachine) -> Stamp | None:
         """Returns the times for a command to a parked partition: an idle one without leases, whose
@@ -129,10 +144,11 @@ class PartitionClock:
         if abs(offset_ms) > self._time.skew_ms_max:
             wall_ms -= offset_ms
             self._counters.skewed_stamps += 1
-        if wall_ms < machine.wall_time_ms - self._ahead_ms_max:
+        if self._is_in_future(machine.wall_time_ms, machine.append_time_ms, wall_ms):
             return None
         log_time_ms = machine.log_time_ms + self._idle_ms(machine, offset_ms)
         stamp = Stamp(log_time_ms, max(wall_ms, machine.wall_time_ms))
+        stamp.ahead_ms = self.ignored_jump().ahead_ms
         corrections = machine.time_corrections
         return None if corrections and corrections.has_refuted(stamp) else stamp
 
@@ -157,7 +173,7 @@ class PartitionClock:
     def is_behind(self, machine: PartitionMachine, cluster_ms: int) -> bool:
         """Returns True only if no correction is due at `cluster_ms`. Unlike `due_correction`, it
         reads no clock, so it is cheap enough to call for every partition."""
-        is_past = self._stamped_wall_ms <= cluster_ms and machine.wall_time_ms <= cluster_ms
+        is_past = self._stamped_wall_ms <= cluster_ms and machine.append_time_ms <= cluster_ms
         return is_past and not machine.time_corrections
 
     def due_correction(self, machine: PartitionMachine) -> CorrectTime | None:
@@ -166,13 +182,19 @@ class PartitionClock:
             return None
         cluster_ms = self._cluster_ms()
         latest_ms = max(self._stamped_wall_ms, machine.wall_time_ms)
-        if cluster_ms < latest_ms - self._ahead_ms_max:
+        if self._is_in_future(latest_ms, machine.append_time_ms, cluster_ms):
             log_time_ms = self.node_clock.monotonic_ms() + self._log_time_offset_ms
-            return CorrectTime(Stamp(log_time_ms, cluster_ms))
+            ahead_ms = self.ignored_jump().ahead_ms
+            return CorrectTime(Stamp(log_time_ms, cluster_ms, ahead_ms=ahead_ms))
         if not machine.time_corrections:
             return None
         now = self.stamp()
         return CorrectTime(now) if machine.time_corrections.has_refuted(now) else None
+
+    def _is_in_future(self, wall_ms: int, dated_ms: int, now_ms: int) -> bool:
+        """Returns whether a partition's wall time or its latest date needs a correction."""
+        limit_ms = now_ms + self._ahead_ms_max
+        return wall_ms > limit_ms or dated_ms > limit_ms + self.ignored_jump().ahead_ms
 
     def correction_proposed(self, command: CorrectTime) -> None:
         """Makes all later commands carry the corrected time."""

@@ -95,6 +95,8 @@ def _encode(command: c.Command) -> bytes:
         log_time_ms=command.stamp.log_time_ms, wall_time_ms=command.stamp.wall_time_ms
     )
     _ENCODERS[type(command)](message, command)
+    if command.stamp.ahead_ms:
+        _date_ahead(message, command.stamp)
     header = message.SerializeToString()
     return _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header)) + header
 
@@ -151,10 +153,17 @@ def encode_append(append: c.Append, *, omits_batch: bool = False) -> bytes:
     if append.kept is not None:
         body.kept = bytes_of(append.kept)
         message.machine_version = features.MIRRORS
+    if stamp.ahead_ms:
+        _date_ahead(message, stamp)
     header = message.SerializeToString()
     start = _HEADER.pack(_HEADER_TAG, _HEADER.size + len(header))
     batch = b"" if omits_batch else append.batch
     return b"".join((start, header, _batch_head(len(append.batch)), batch))
+
+
+def _date_ahead(message: pb.Command, stamp: c.Stamp) -> None:
+    message.ahead_ms = stamp.ahead_ms
+    message.machine_version = max(message.machine_version, features.DATES_AHEAD)
 
 
 @lru_cache(maxsize=1024)
@@ -178,6 +187,7 @@ def decode(data: bytes | memoryview) -> c.Command:
     stamp = c.Stamp(message.log_time_ms, message.wall_time_ms)
     if message.HasField("source_index"):
         stamp = c.MirroredStamp(message.log_time_ms, message.wall_time_ms, message.source_index)
+    stamp.ahead_ms = message.ahead_ms
     kind = message.WhichOneof("kind")
     if kind == "append":
         batch = data[header_bytes + _BATCH_HEAD_BYTES :]

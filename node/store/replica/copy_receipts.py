@@ -57,7 +57,7 @@ def note_receipt(
             unstored |= 1 << position
         position += 1
     machine.log_time_ms = max(machine.log_time_ms, receipt.log_time_ms)
-    machine.wall_time_ms = max(machine.wall_time_ms, receipt.wall_time_ms)
+    machine.advance_wall_time(receipt.wall_time_ms)
     producer = KnownProducer(
         epoch=_EPOCH,
         next_sequence=receipt.sequence + 1,

@@ -38,6 +38,7 @@ class Uptime:
         self._engine = cluster.platform.engine
         self._time = cluster.time
         self._until_ms = 0  # when the node was last known to be in service
+        self._date_ms = 0  # the date that a record would have had then
         self._gaps: list[tuple[int, int]] = []  # (begin, end), oldest first
         data = self._engine.get(keys.UPTIME)
         if data and data[0] == _VERSION:
@@ -65,8 +66,10 @@ class Uptime:
             ticks += 1
 
     def _extend_to(self, now_ms: int) -> None:
-        if now_ms < self._until_ms - _STEP_BACK_MS_MIN:
+        date_ms = now_ms + self._time.ignored.ahead_ms
+        if max(self._until_ms - now_ms, self._date_ms - date_ms) > _STEP_BACK_MS_MIN:
             self._went_back()
+        self._date_ms = date_ms
         if now_ms < self._until_ms:
             self._gaps = [(begin, min(end, now_ms)) for begin, end in self._gaps if begin < now_ms]
         elif now_ms - self._until_ms >= _GAP_MS_MIN:

@@ -294,7 +294,7 @@ class StoredInstance:
         row between the index `last` and the sequence. Otherwise that value is 0.
         """
         positions = {logged: at for at, logged in enumerate(sequence)}
-        time_ms = codec.decode(self._data(sequence[0])).stamp.wall_time_ms
+        time_ms = codec.decode(self._data(sequence[0])).stamp.date_ms
         preceding = 0
         for row in self.index.rows(0):
             if row.entry_index > self.head.applied_index:
@@ -383,4 +383,4 @@ def _entry(index: int, term: int, data: bytes | memoryview) -> Entry:
 def _batch_of(source: RecordRow | c.Append) -> Batch:
     if isinstance(source, RecordRow):
         return source.append_time_ms, row_bytes(source)
-    return source.stamp.wall_time_ms, len(source.batch)
+    return source.stamp.date_ms, len(source.batch)

@@ -44,7 +44,8 @@ def apply_after_gap(
     table.role = Role.ORIGINAL
     if isinstance(command, _STEPS_OF_A_COPY):
         command = c.AwaitPlaces(stamp)  # a no-op
-    plain = replace(command, stamp=c.Stamp(stamp.log_time_ms, stamp.wall_time_ms))
+    unmarked = c.Stamp(stamp.log_time_ms, stamp.wall_time_ms, ahead_ms=stamp.ahead_ms)
+    plain = replace(command, stamp=unmarked)
     outcome = machine.apply(index, term, plain)
     table.role = Role.COPY
     return outcome

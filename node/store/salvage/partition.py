@@ -112,7 +112,7 @@ def row_of(scratch: PartitionMachine, data: bytes | memoryview, offset: int) -> 
     append = codec.decode(data)
     assert isinstance(append, c.Append)
     scratch.first_offset = scratch.next_offset = scratch.stable_offset = offset
-    stamp = c.Stamp(append.stamp.log_time_ms, append.stamp.wall_time_ms)  # It may be a mirror's.
+    stamp = c.Stamp(append.stamp.log_time_ms, append.stamp.date_ms)  # It may be a mirror's.
     plain = replace(_standalone(append), stamp=stamp)
     for attempt in (replace(plain, entries=append.entries), plain):
         _, effects = scratch.apply(scratch.applied_index + 1, 0, replace(attempt, grants=()))
@@ -187,7 +187,7 @@ def surviving_end(stored: StoredReplica) -> tuple[int, int] | None:
         append = _command(entry)
         if isinstance(append, c.Append) and (end or not applied_index):
             _, next_offset = end or (0, 0)
-            end = append.stamp.wall_time_ms, next_offset + append.record_count
+            end = append.stamp.date_ms, next_offset + append.record_count
     return end
 
 

@@ -48,9 +48,7 @@ class Sqs:
     def __init__(self, cluster, node_id=1, context=RequestContext):
         self.cluster, self.node_id, self.context = cluster, node_id, context
         self.api = cluster.nodes[node_id].services.api
-        self.protocol = SqsProtocol(
-            self.api, account=ACCOUNT, region="us-east-1", wall_ms=cluster.clock.wall_ms
-        )
+        self.protocol = SqsProtocol(self.api, account=ACCOUNT, region="us-east-1")
         self.base_url = f"http://node-{node_id}:9460"
         self.warning = ""
 

@@ -209,6 +209,26 @@ class BatchReader:
             self._decoded(batch, 8 * len(stored.columns))  # a one-byte varint becomes an int64
         return batch.columns
 
+    def times(self, stored: RecordRow) -> tuple[int, Columns]:
+        """Returns the time from which a batch's delays and TTLs count, and its columns, both for
+        comparison with the wall time.
+
+        They differ from the stored ones only for a batch that was appended after a jump of the
+        clocks which the cluster ignores so far. If the clocks went back, the producer's absolute
+        times may come from them, so those times wait for the clocks or for the end of that stage.
+        """
+        jump = self.store.clock.ignored_jump()
+        columns = self.columns(stored)
+        if jump.behind_ms and jump.precedes(stored.append_time_ms):
+            self.budget.spend(stored.record_count)
+            columns = Columns(
+                deliver_at_ms=map(jump.postponed_ms, columns.deliver_at_ms),
+                delay_ms=columns.delay_ms,
+                expires_at_ms=map(jump.postponed_ms, columns.expires_at_ms),
+                ttl_ms=columns.ttl_ms,
+            )
+        return jump.undated_ms(stored.append_time_ms), columns
+
     def records(self, stored: RecordRow) -> Sequence[Record]:
         return self._body(stored).records.records
 

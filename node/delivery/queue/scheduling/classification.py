@@ -470,7 +470,8 @@ class Classifier:
         deltas = offsets_of(shift, bits)
         columns = self._reader.columns(stored)
         self._reader.budget.spend(RECORD_US * len(deltas))
-        due = wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, deltas)
+        appended_ms, times = self._reader.times(stored)
+        due = wall_times_ms(appended_ms, times.deliver_at_ms, times.delay_ms, deltas)
         future = [due_ms for due_ms in due if due_ms > now_ms] if self._defers else []
         if future:
             span.deferred_until_ms = min(span.deferred_until_ms or future[0], *future)

@@ -187,5 +187,5 @@ class DelayPolicy:
             heappush(self._timers, (at_ms, row_id))
 
     def _due_ms(self, stored: RecordRow, deltas: Sequence[int]) -> list[int]:
-        columns = self._reader.columns(stored)
-        return wall_times_ms(stored.append_time_ms, columns.deliver_at_ms, columns.delay_ms, deltas)
+        appended_ms, columns = self._reader.times(stored)
+        return wall_times_ms(appended_ms, columns.deliver_at_ms, columns.delay_ms, deltas)

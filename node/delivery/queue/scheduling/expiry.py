@@ -87,11 +87,11 @@ def expiries_ms(
     reader: BatchReader, stored: RecordRow, deltas: Sequence[int], rules: QueueRules | None
 ) -> list[int]:
     """Returns when stored records expire in a queue with these rules; 0 = never."""
-    appended_ms = stored.append_time_ms
-    ttl_ms = None if rules is None else rules.ttl_ms_of(appended_ms)
+    ttl_ms = None if rules is None else rules.ttl_ms_of(stored.append_time_ms)
     if not row_features(stored) & OWN_TIMES:  # The first record stands for all.
+        appended_ms = reader.store.clock.ignored_jump().undated_ms(stored.append_time_ms)
         return declared_expiries_ms(appended_ms, _NO_COLUMNS, [0], ttl_ms) * len(deltas)
-    columns = reader.columns(stored)
+    appended_ms, columns = reader.times(stored)
     if rules is None:
         return wall_times_ms(appended_ms, columns.expires_at_ms, columns.ttl_ms, deltas)
     return declared_expiries_ms(appended_ms, columns, deltas, ttl_ms)

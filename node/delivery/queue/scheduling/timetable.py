@@ -31,7 +31,14 @@ TimesOf = Callable[[RecordRow, Sequence[int]], Sequence[int]]
 class Timetable:
     """Holds the times of one row's records. `passed_bits` has those whose time has come."""
 
-    __slots__ = ("_entries", "_omitted_from_ms", "_read_bits", "base_offset", "passed_bits")
+    __slots__ = (
+        "_ahead_ms",
+        "_entries",
+        "_omitted_from_ms",
+        "_read_bits",
+        "base_offset",
+        "passed_bits",
+    )
 
     def __init__(self, row: Waiting) -> None:
         self.base_offset = row.base_offset
@@ -40,6 +47,7 @@ class Timetable:
         # Each is `(time << _DELTA_BITS) | delta`, which takes 8 bytes and sorts by time.
         self._entries = array("Q")
         self._omitted_from_ms = NEVER_MS  # the earliest time that was read but not kept
+        self._ahead_ms = 0  # The times are too early once this jump of the clocks is followed.
 
     def next_ms(self, row: Waiting) -> int:
         """Returns a time before which no further record passes. It is 0 if some are not read."""
@@ -65,7 +73,10 @@ class Timetable:
         has_time: Callable[[], bool],
     ) -> bool:
         """Reads the missing times, and returns whether it is done. Raises as BatchReader does."""
-        if self._omitted_from_ms <= now_ms:
+        ahead_ms = reader.store.clock.ignored_jump().least_ahead_ms
+        is_outdated = ahead_ms < self._ahead_ms
+        self._ahead_ms = ahead_ms
+        if is_outdated or self._omitted_from_ms <= now_ms:
             self._omitted_from_ms = NEVER_MS
             self._read_bits = self.passed_bits
             del self._entries[:]

@@ -116,7 +116,7 @@ def _response(machine: PartitionMachine, outcome: pb.CopiedStream.Outcome) -> pb
 def _stamp(local: LocalReplica) -> MirroredStamp:
     """Returns the present time in a mirror's stamp, without which a copy refuses commands."""
     now = local.store.stamp()
-    return MirroredStamp(now.log_time_ms, now.wall_time_ms)
+    return MirroredStamp(now.log_time_ms, now.wall_time_ms, ahead_ms=now.ahead_ms)
 
 
 async def _propose(local: LocalReplica, command: Command) -> object:

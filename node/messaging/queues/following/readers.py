@@ -13,6 +13,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import zip_longest
 
+from cluster.api import ClusterTime
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, wait_at_most
 from node.base.filters.jms_fields import selector_lookup
@@ -86,7 +87,7 @@ class TopicReaders:
     reading: ReadService
     reports: ReaderReports
     catalog: TopicTables
-    wall_ms: Callable[[], int]
+    time: ClusterTime
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
@@ -395,7 +396,6 @@ class TopicCursor(ReadOnlySource):
         """Delivers a few records, and returns the estimated microseconds that this took.
         `since` is the loop time at which it was scheduled."""
         passed: dict[int, list[int]] = {}  # the offsets by partition
-        now_ms = self._readers.wall_ms()
         spent_us = 1
         buffer = self._buffer
         while buffer.batches:
@@ -414,7 +414,7 @@ class TopicCursor(ReadOnlySource):
             if not count:
                 spent_us += 1
                 continue
-            is_wanted, examining_us = self._examine(batch, offset, record, now_ms)
+            is_wanted, examining_us = self._examine(batch, offset, record)
             spent_us += examining_us
             if is_wanted:
                 spent_us += _RECORD_US + _HEADER_US * len(record.headers)
@@ -449,12 +449,14 @@ class TopicCursor(ReadOnlySource):
                 self._seek(replay.passed)
         return count
 
-    def _examine(
-        self, batch: ReadBatch, offset: int, record: Record, now_ms: int
-    ) -> tuple[bool, int]:
+    def _examine(self, batch: ReadBatch, offset: int, record: Record) -> tuple[bool, int]:
         """Returns whether the receiver wants the record, and the microseconds that this took."""
-        ends_ms = batch.append_time_ms + record.ttl_ms if record.ttl_ms else record.expires_at_ms
-        has_expired = 0 < ends_ms <= now_ms
+        time = self._readers.time
+        if record.ttl_ms:
+            ends_ms = time.ignored.undated_ms(batch.append_time_ms) + record.ttl_ms
+            has_expired = ends_ms <= time.now_ms()
+        else:
+            has_expired = record.expires_at_ms > 0 and time.has_passed(record.expires_at_ms)
         if has_expired:
             return False, 1
         if self._selector is None:

@@ -81,9 +81,7 @@ class StreamCursor(TopicCursor):
         offset = await self._views.offset_of(self.topic, StreamStart(), Deadline.of(BrokerCall()))
         return (offset,)
 
-    def _examine(
-        self, batch: ReadBatch, offset: int, record: Record, now_ms: int
-    ) -> tuple[bool, int]:
+    def _examine(self, batch: ReadBatch, offset: int, record: Record) -> tuple[bool, int]:
         value_filter = self._options.value_filter
         condition = self._options.condition
         is_wanted = offset >= self._first_offset

@@ -53,7 +53,7 @@ class StreamViews:
             case StartKind.TIME_MS:
                 request.time_ms = _clamped(start.value)
             case StartKind.AGE_MS:
-                request.time_ms = _clamped(self.readers.wall_ms() - start.value)
+                request.time_ms = _clamped(self.readers.time.now_ms() - start.value)
         topic = self._router.catalog.topic_by_id(topic.topic_id) or topic  # It may have moved.
         return (await self._router.ask(topic.group_ids[0], self._locate, request, deadline)).offset
 

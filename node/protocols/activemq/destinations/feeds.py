@@ -148,7 +148,7 @@ class Feed:
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
         self._sink = sink
         self._api = parts.api.destinations
-        self._wall_ms = parts.api.wall_ms
+        self._time = parts.api.time
         is_no_local = sink.options.is_no_local and origin.destination.is_topic
         is_own = sink.options.is_own or partial(_has_id_prefix, f"{parts.connection_id}:")
         self._is_own = is_own if is_no_local else None
@@ -187,7 +187,7 @@ class Feed:
             _, offset = self.source.partition_and_offset(receipt)
             message.properties[STREAM_OFFSET] = offset
         is_own = self._is_own is not None and self._is_own(message)
-        if is_own or (self.checks_expiry and 0 < message.expires_at_ms <= self._wall_ms()):
+        if is_own or (self.checks_expiry and self._time.has_passed(message.expires_at_ms)):
             self._skip(receipt, has_expired=not is_own)
             return
         if not self.is_auto_ack:

@@ -187,7 +187,7 @@ class StompConnection(PhasedConnection):
             client = self._destinations.connect(
                 connection_id, self.login.new_context, self._on_client_lost
             )
-            self._session = Session(self, client, connection_id, node.wall_ms)
+            self._session = Session(self, client, connection_id, node.api.time.date_ms)
             if client_id:
                 await client.claim_client_id(client_id)
         except RequestRefused as refused:

@@ -20,7 +20,7 @@ from node.protocols.amqp.parts import Waiting
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.activemq.client import JmsClient
 from node.protocols.amqp10.conversion import stored
-from node.protocols.amqp10.conversion.jms import to_jms
+from node.protocols.amqp10.conversion.jms import DELIVERY_TIME, milliseconds, to_jms
 from node.protocols.amqp10.errors import Amqp10Error
 from node.protocols.amqp10.publishing import ExchangeTarget, check_user_id, reject
 from node.protocols.amqp10.sections import Message, Section, parse_message
@@ -80,7 +80,10 @@ class DestinationTarget(TargetTerminus):
         destination = self._destination or stored.annotated_destination(
             message.properties.to or "", message.annotations.get(stored.TO_KIND)
         )
-        now_ms = peer.parts.api.wall_ms()
+        time = peer.parts.api.time
+        # During a clock jump, the message's own times show which clock its sender has.
+        sent_ms = message.properties.creation_time or milliseconds(message, DELIVERY_TIME)
+        now_ms = time.now_like_ms(sent_ms) if sent_ms else time.date_ms()
         converted = to_jms(payload, message, destination, self._client.origin, now_ms)
         # The id names a scheduled job, and only the ids of JMS are unique.
         if is_scheduled(converted) and not str(message.properties.message_id).startswith("ID:"):
