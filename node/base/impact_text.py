@@ -51,7 +51,7 @@ def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str
         parts = [f"{summary} (in {', '.join(names[:_RESOURCES_NAMED])}{more})"]
     if count := impact.unexamined_resources:
         parts.append(f"may delete data of {_counted(count, 'unexamined resource')}")
-    return " and ".join(parts)
+    return " and ".join(parts) or "may delete messages"
 
 
 def _counted(count: int, noun: str) -> str:

@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from cluster import features
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
+from node.base.rpc.errors import RequestRefused
 from node.messaging.mirrors.context import MirrorContext
+from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.run import MirrorRun, PromotionStuck
 from node.messaging.policies.impact import refuse_data_loss
 from node.messaging.policies.service import identity_of
@@ -20,7 +22,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.metadata.policies.matching import policies_of
-from node.v1.mirror_feed_pb2 import ProgressResponse
+from node.v1.mirror_feed_pb2 import ProgressResponse, StandbyPosition
 from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion
 from quorumq.v1.policies_pb2 import Policy, PolicyImpact
 
@@ -41,7 +43,33 @@ async def promotion_impact(
     if drained := drained_subscriptions(row.position):
         return await context.arrivals.of_ended_drain(sorted(drained), deadline)
     copies = context.copies(row.number)
-    return await context.arrivals.of_copies(copies, row.topics, deadline, expected)
+    impact = await context.arrivals.of_copies(copies, row.topics, deadline, expected)
+    if warning := _time_warning(context, row):
+        impact.warnings.append(warning)
+        impact.may_delete_data = True
+    return impact
+
+
+def refuse_doubtful_time(context: MirrorContext, row: StoredMirror) -> None:
+    """Raises RequestRefused if a promotion may end the delays and TTLs of the source early."""
+    if warning := _time_warning(context, row):
+        text = f"is needed, because {warning}"
+        violations = [("allow_data_loss", text)]
+        raise RequestRefused("OPERATION_CONFLICT", f"allow_data_loss {text}", violations=violations)
+
+
+def _time_warning(context: MirrorContext, row: StoredMirror) -> str:
+    """Says why this cluster's time may be ahead of that by which the source dated its records."""
+    if not row.peer_cluster_id:  # The records of another kind of broker are dated here.
+        return ""
+    time = context.cluster.time
+    if ahead_ms := StandbyPosition.FromString(row.position).ahead_ms:
+        cause = f"this cluster's time was {ahead_ms // 1000:,} s ahead of its source's"
+    elif abs(time.jump_ms) > CLOCK_SKEW_MS and not time.may_be_downtime:
+        cause = f"this cluster's clocks have just jumped by {abs(time.jump_ms) // 1000:,} s"
+    else:
+        return ""
+    return f"{cause}, so delays, TTLs and retention may end that much too early"
 
 
 async def refuse_loss_of_last_copy(

@@ -37,7 +37,11 @@ from node.messaging.mirrors.feed.streams import FeedStreams
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import ProgressBoard
 from node.messaging.mirrors.promotion import Promoter
-from node.messaging.mirrors.promotion_checks import promotion_impact, refuse_loss_of_last_copy
+from node.messaging.mirrors.promotion_checks import (
+    promotion_impact,
+    refuse_doubtful_time,
+    refuse_loss_of_last_copy,
+)
 from node.messaging.mirrors.run import (
     DrainingDriver,
     MirrorRun,
@@ -238,6 +242,7 @@ class MirrorService:
         self, row: StoredMirror, request: pb.PromoteMirrorRequest, call: Call
     ) -> None:
         if not request.allow_data_loss:
+            refuse_doubtful_time(self._context, row)
             await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
         report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
         report.allow_data_loss = request.allow_data_loss

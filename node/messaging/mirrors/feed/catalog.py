@@ -138,6 +138,7 @@ class CatalogFeed:
         deadline = Deadline.of(call)
         if len(request.keys) > KEYS_MAX:
             raise bad_request("keys", f"at most {KEYS_MAX} are allowed")
+        arrived_at_ms = self._context.cluster.time.date_ms()
         await self._context.access.current(deadline)
         await self._context.until(
             lambda: catalog.mirror_counters.changes != request.after_changes,
@@ -152,6 +153,7 @@ class CatalogFeed:
             endpoints=(member.advertised for member in catalog.machines()),
             next_producer_id=catalog.numbers.next_producer_id,
             changes=catalog.mirror_counters.changes,
+            time_ms=arrived_at_ms,
         )
         rows = SelectedRows(catalog, selection, response)
         if request.HasField("after_changes"):

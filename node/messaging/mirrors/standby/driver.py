@@ -26,6 +26,7 @@ from node.messaging.mirrors.failback.replacement import Replacement, leftovers, 
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
 from node.messaging.mirrors.older_sources import captures
 from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
+from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.promotion_checks import (
     PromotionWatch,
     blocking_problems,
@@ -296,6 +297,7 @@ class _CatalogCopier:
             self._begin_listing()
         request = self._next_request()
         asked_at_ms = run.context.now_ms()
+        own_time_ms = run.context.cluster.time.date_ms()
         response = await self._link.call(READ_CATALOG, request, CALL_S + request.wait_ms / 1000)
         heard_at_ms = run.context.now_ms()
         run.whole.silence_ms = lambda: max(0, run.context.now_ms() - heard_at_ms - _WAIT_MS)
@@ -306,6 +308,8 @@ class _CatalogCopier:
             )
             raise SourceError(f"{text}; {_REMEDY}")
         self._advance_position(request, response)
+        if response.time_ms:
+            self._note_time_difference(own_time_ms - response.time_ms)
         is_listing = position.HasField("scan_after") or position.HasField("verified_key")
         run.whole.is_copying = is_listing or position.needs_survey or run.row.is_replacing
         if response.rows or position.SerializeToString() != run.current.position:
@@ -332,6 +336,14 @@ class _CatalogCopier:
             position.verified_key = request.keys[-1]
         else:
             position.ClearField("verified_key")
+
+    def _note_time_difference(self, ahead_ms: int) -> None:
+        """Keeps it for a forced promotion. Each change is a write, so small ones are ignored."""
+        position = self._position
+        if ahead_ms <= CLOCK_SKEW_MS // 2:
+            position.ahead_ms = 0
+        elif abs(ahead_ms - position.ahead_ms) > CLOCK_SKEW_MS:
+            position.ahead_ms = ahead_ms
 
     def _begin_listing(self) -> None:
         """Starts to list all rows. Those that were copied before are then verified, because the

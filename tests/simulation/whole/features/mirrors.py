@@ -83,15 +83,6 @@ class _Site(MirrorOperator):
         config = pb.MirrorConfig(source="quorumq://node-1:9400")
         await self.call(methods.CREATE_MIRROR, pb.CreateMirrorRequest(name=name, config=config))
 
-    async def until_time_is_right(self):
-        """A site stays ahead for a minute after its clocks were set back. Promoting it meanwhile
-        would end delays early."""
-        await self.cluster.until(
-            lambda: all(one.cluster.time.jump_ms >= 0 for one in self.cluster.brokers()),
-            "corrected time",
-            within_s=_STEP_S_MAX,
-        )
-
     def serve(self, world):
         world.cluster, world.client = self.cluster, self.client
 
@@ -197,7 +188,6 @@ class Mirroring:
             await old.until("back", lambda s, at=retry_at: not s.problems or now() > at)
 
     async def _fail_back(self, world):
-        await self._old.until_time_is_right()
         await self._compare(self._new, self._old, "back")
         await self._promote(self._old, "back")
         self._old.serve(world)
