@@ -44,6 +44,7 @@ from cluster.interfaces import (
     CorruptEntry,
     Engine,
     Envelope,
+    Load,
     LogStore,
     LostDurableData,
     Machine,
@@ -56,6 +57,7 @@ from cluster.interfaces import (
     WriteBatch,
     shown,
 )
+from cluster.load import LoadMeter
 from cluster.member_directory import MemberDirectory
 from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.configuration import Configuration
@@ -138,12 +140,13 @@ Leadership = tuple[int, int]  # node id, term
 class Platform:
     """A node's environment, which is real in node/server/node.py and virtual in the simulator.
 
-    `failed` is called once when an error must stop the process.
+    `failed` is called once when an error must stop the process. `busy_s` is for `LoadMeter`.
     """
 
     engine: Engine
     new_transport: Callable[[Receiver], Transport]
     clock: Clock
+    busy_s: Callable[[], float]
     random: RandomSource
     failed: Callable[[BaseException], None]
 
@@ -195,15 +198,8 @@ class Cluster:
         self._controller_storage = controller_storage
         self._draining = False
         self._tasks = TaskGroup(f"cluster-{me.node_id}", on_failure=self.task_failed)
-        self.host = host = Host(
-            node_id=me.node_id,
-            engine=platform.engine,
-            transport=platform.new_transport(self),
-            clock=platform.clock,
-            random=platform.random,
-            options=options.host,
-            failed=platform.failed,
-        )
+        self.load = LoadMeter(platform.busy_s)
+        self.host = host = self._new_host()
         self.calls = host.calls
         self.time = host.time
         self._founding = Founding(
@@ -236,6 +232,19 @@ class Cluster:
         self._leader_reach = LeaderReach(host, self.machine, self.driver.ask_transfer)
         self.machine.on_change(self._catalog_changed)
         self.calls.serve(REGISTER, self._register)
+
+    def _new_host(self) -> Host:
+        platform = self.platform
+        return Host(
+            node_id=self.node_id,
+            engine=platform.engine,
+            transport=platform.new_transport(self),
+            clock=platform.clock,
+            load=self.load,
+            random=platform.random,
+            options=self._options.host,
+            failed=platform.failed,
+        )
 
     # --- lifecycle -------------------------------------------------------------------------------
 
@@ -495,6 +504,10 @@ class Cluster:
         """
         peers = self.host.peers
         return not (peers.full and peers.need_full_disk(group.configuration.voters))
+
+    def load_of(self, node_id: int) -> Load:
+        """Returns the latest known load of a node, which may be this one."""
+        return self.load.current if node_id == self.node_id else self.host.peers.load_of(node_id)
 
     def reserve_bytes(self, group: Group) -> int:
         """Returns how much a group led here can still store, although it depends on a full disk."""

@@ -143,6 +143,5 @@ DERIVED_RECOVERIES: Final = 27  # The catalog learns of its own forced recovery 
 OWED_LETTERS: Final = 27  # A queue records where its waiting dead letters have yet to arrive.
 SHARED_EXPIRIES: Final = 27  # A row of a queue has only the earliest expiry of its records.
 REFUSED_ROWS: Final = 27  # A mirror does not follow a move for which its cluster lacks the space.
-SESSION_WAITS: Final = 27  # The leader of an MQTT session learns how long its client has waited.
 
 DATES_AHEAD: Final = 28  # Records are dated by a forward jump that the cluster still ignores.

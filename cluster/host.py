@@ -49,6 +49,7 @@ from cluster.interfaces import (
     WriteBatch,
 )
 from cluster.laggards import Laggards
+from cluster.load import LoadMeter
 from cluster.peer_server import closing
 from cluster.peers import News, Peers
 from cluster.raft.configuration import Configuration
@@ -91,6 +92,7 @@ class Host:
         engine: Engine,
         transport: Transport,
         clock: Clock,
+        load: LoadMeter,
         random: RandomSource,
         options: HostOptions,
         failed: Callable[[BaseException], None],
@@ -100,6 +102,7 @@ class Host:
         self.transport = transport
         self.calls = PeerCalls(node_id, transport)
         self.clock = clock
+        self.load = load
         self.running_clock = RunningClock(clock, tick_ms=options.tick_ms)
         self.time = ClusterTime(clock, grace_ms=options.clock_jump_grace_ms)
         self.options = options
@@ -120,7 +123,7 @@ class Host:
         self._ticks = self._open_bytes = 0  # The latter is the `work_bytes` in the open batch.
         self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(
-            self.peers, transport, self.time, posted_bytes_max=options.posted_bytes_max
+            self.peers, transport, self.time, load, posted_bytes_max=options.posted_bytes_max
         )
         self._commit_notifier = CommitNotifier()
         self.checkpointer = Checkpointer(engine, self._tasks, options, self._stop_group)
@@ -534,6 +537,7 @@ class Host:
         if self._ticks % _EXPIRY_TICKS == 0:
             self._catch_ups.expire()
         if self._ticks % self.options.beat_ticks == 0:
+            self.load.tick()
             self._outbox.send(beat=True)
 
     def _tick_group(self, group: Group) -> None:

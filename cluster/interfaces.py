@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 from cluster.pages import PageStore, PageUsage
 
@@ -523,6 +523,19 @@ class Leads:
 
 
 @dataclass(frozen=True, slots=True)
+class Load:
+    """A node's recent load (load.py). `backlogs` counts the queues and readers whose deliveries
+    leave messages waiting, and `delivered_per_s` is their total rate."""
+
+    is_short_of_cpu: bool = False
+    backlogs: int = 0
+    delivered_per_s: int = 0
+
+
+NO_LOAD: Final = Load()
+
+
+@dataclass(frozen=True, slots=True)
 class NodeBeat:
     """A node's heartbeat to a peer, sent in the same envelope as its groups' heartbeats.
 
@@ -534,6 +547,7 @@ class NodeBeat:
     ignored_jump_ms     its wall clock minus its steady clock (cluster_time.py)
     unconfirmed_ms      its steady clock minus its confirmed time
     reserve_bytes       with `disk_full`, what it can still store (`SpaceAccount.reserve_bytes`)
+    load                what flow control needs to know of it
     """
 
     wall_ms: int
@@ -544,6 +558,7 @@ class NodeBeat:
     ignored_jump_ms: int = 0
     unconfirmed_ms: int = 0
     reserve_bytes: int = 0
+    load: Load = NO_LOAD
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from enum import Enum
 
-from cluster.interfaces import Clock, Leads, NodeBeat, Peer
+from cluster.interfaces import NO_LOAD, Clock, Leads, Load, NodeBeat, Peer
 from cluster.machine_median import OWN, machine_median
 
 RECONNECT_TICKS = 3
@@ -39,6 +39,7 @@ class PeerState:
         "leads_known",
         "leads_version",
         "leads_version_sent",
+        "load",
         "silent_ticks",
         "wall_base_ms",
     )
@@ -49,6 +50,7 @@ class PeerState:
         self.boot_id = ""
         self.wall_base_ms: int | None = None
         self.avoids_leadership = False
+        self.load = NO_LOAD
         self.leads_known = False  # the local list of its leaderships is complete
         self.leads_version = 0  # the version of that list, or 0 if none was received
         self.leads_version_sent = 0  # the version of our list sent to it; 0 forces a complete one
@@ -114,6 +116,10 @@ class Peers:
         state = self._nodes.get(node_id)
         return state is not None and state.alive and not state.avoids_leadership
 
+    def load_of(self, node_id: int) -> Load:
+        state = self._nodes.get(node_id)
+        return state.load if state is not None and state.alive else NO_LOAD
+
     def set_full(self, node_id: int, is_full: bool, reserve_bytes: int) -> None:
         if is_full:
             self.full[node_id] = reserve_bytes
@@ -160,6 +166,7 @@ class Peers:
         if beat is not None:
             state.wall_base_ms = beat.wall_ms - self._clock.monotonic_ms()
             state.avoids_leadership = beat.avoids_leadership
+            state.load = beat.load
             self.set_full(peer.node_id, beat.disk_full, beat.reserve_bytes)
             if beat.asks_leads:
                 self.resend_leads(peer.node_id)

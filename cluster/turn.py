@@ -13,6 +13,7 @@ from collections.abc import Callable
 from cluster.cluster_time import ClusterTime
 from cluster.group import Group
 from cluster.interfaces import Envelope, NodeBeat, Transport, WriteBatch
+from cluster.load import LoadMeter
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries, Message, data_bytes
 
@@ -85,12 +86,19 @@ class Outbox:
     """
 
     def __init__(
-        self, peers: Peers, transport: Transport, time: ClusterTime, *, posted_bytes_max: int
+        self,
+        peers: Peers,
+        transport: Transport,
+        time: ClusterTime,
+        load: LoadMeter,
+        *,
+        posted_bytes_max: int,
     ) -> None:
         self.avoids_leadership = False
         self._peers = peers
         self._transport = transport
         self._time = time
+        self._load = load
         self._posted_bytes_max = posted_bytes_max
         self.messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
         self._posted_bytes: dict[int, int] = {}  # entry bytes in those messages
@@ -131,5 +139,6 @@ class Outbox:
                     ignored_jump_ms=ignored_jump_ms,
                     unconfirmed_ms=unconfirmed_ms,
                     reserve_bytes=peers.full.get(peers.node_id, 0),
+                    load=self._load.current,
                 )
             self._transport.send(node_id, Envelope(node_beat, messages))

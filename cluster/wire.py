@@ -29,6 +29,7 @@ from cluster.interfaces import (
     CheckpointMeta,
     Envelope,
     Leads,
+    Load,
     NodeBeat,
 )
 from cluster.raft.configuration import Configuration
@@ -271,6 +272,9 @@ def _encode_beat(beat: NodeBeat) -> pb.NodeBeat:
         ignored_jump_ms=beat.ignored_jump_ms,
         unconfirmed_ms=beat.unconfirmed_ms,
         reserve_bytes=beat.reserve_bytes,
+        is_short_of_cpu=beat.load.is_short_of_cpu,
+        backlogs=beat.load.backlogs,
+        delivered_per_s=beat.load.delivered_per_s,
     )
     if beat.leads is not None:
         wire.leads.version, wire.leads.since = beat.leads.version, beat.leads.since
@@ -414,7 +418,8 @@ def _decode_beat(wire: pb.NodeBeat) -> NodeBeat:
         leads = Leads(groups, wire.leads.version, wire.leads.since)
     flags = wire.avoids_leadership, wire.asks_leads, wire.disk_full
     jumps_ms = wire.ignored_jump_ms, wire.unconfirmed_ms
-    return NodeBeat(wire.wall_ms, leads, *flags, *jumps_ms, wire.reserve_bytes)
+    load = Load(wire.is_short_of_cpu, wire.backlogs, wire.delivered_per_s)
+    return NodeBeat(wire.wall_ms, leads, *flags, *jumps_ms, wire.reserve_bytes, load)
 
 
 def _decode_meta(wire: pb.CheckpointMeta) -> CheckpointMeta:

@@ -139,9 +139,7 @@ class BrokerApi:
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
             await self._admission.authorize(ticket, request, READ_TOPIC)
             await self._admission.bind_to_name(ticket, request.topic)
-            on_sent = self._consume.reader_reports.new_meter().sent if request.follow else None
-            responses = self._read.read(request, context, evict=evict, on_sent=on_sent)
-            async with aclosing(responses):
+            async with aclosing(self._read.read(request, context, evict=evict)) as responses:
                 read = partial(anext, responses, None)
                 with context.client.poll(context.qualify(request.topic)):
                     while (response := await ticket.guard(read)) is not None:
@@ -162,7 +160,7 @@ class BrokerApi:
         self, request: pb.PullRequest, context: RequestContext
     ) -> wire.PullResponse:
         with context.client.poll(context.qualify(request.topic), request.subscription) as source:
-            response = await self._consume.pull(request, context, context.origin().connection_id)
+            response = await self._consume.pull(request, context)
         for delivery in response.deliveries:
             context.client.pulled(source, delivery)
         return response

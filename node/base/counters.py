@@ -219,7 +219,7 @@ class NodeCounters:
         "Requests and deliveries that this node refused or delayed because of a principal's quota."
     )
     delayed_confirmations: int = _counter(
-        "Batches whose confirmation this node delayed, so that consumers could keep up."
+        "Times that flow control made a publisher wait for its earlier messages."
     )
     anonymous_requests: int = _counter(
         "Calls without credentials that this node served because its auth_mode is permissive."
@@ -430,6 +430,12 @@ async def watch_loop(counters: NodeCounters) -> None:
             busy_s = gap_s - (waited_now_s - waited_before_s)
             counters.loop_busy_max_seconds = max(counters.loop_busy_max_seconds, busy_s)
             waited_before_s = waited_now_s
+
+
+def thread_busy_s() -> float:
+    """Returns the total time for which this thread has run, or has waited for a core."""
+    with _core_waits() as waited_s:
+        return time.thread_time() + waited_s()
 
 
 @contextmanager

@@ -40,8 +40,6 @@ from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.queue.settings_in_force import SettingsCache
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
-from node.delivery.stream.feed import StreamFeed
-from node.delivery.stream.flow_control import ReaderReports
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
 from node.log.events.service import EventLog
@@ -121,7 +119,6 @@ class ConsumeService:
         self.dead_letter_check = DeadLetterCheck(router, self.dispatchers.queue_leader)
         IdleSubscriptions(router, access, self.dispatchers, self.dead_letter_check, events, tasks)
         self._reading = reading
-        self.reader_reports = ReaderReports(router, self.dispatchers.lagging, tasks)
         self.positions = PositionService(router=router, access=access)
         self.sources = ReplicatedSources(
             self._shared_session, settings_of, platform.clock.wall_ms, tasks, reading.ahead
@@ -153,7 +150,7 @@ class ConsumeService:
                     stream,
                     self._router,
                     self.owners,
-                    StreamFeed(request, stream, self._reading, self.reader_reports),
+                    self._reading,
                     self.positions,
                     self._heartbeats,
                 )
@@ -274,15 +271,11 @@ class ConsumeService:
             raise bad_request("subscription", text)
         return topic, subscription
 
-    async def pull(
-        self, request: pb.PullRequest, call: Call, connection_id: str = ""
-    ) -> wire.PullResponse:
+    async def pull(self, request: pb.PullRequest, call: Call) -> wire.PullResponse:
         """Leases records to a caller without a stream."""
         topic, subscription = await self.pulled_queue(request, Deadline.of(call))
         session_id = request.session_id or new_session_id(self._random)
-        return await self._pulling.pull(
-            topic, subscription, request, session_id, call, connection_id
-        )
+        return await self._pulling.pull(topic, subscription, request, session_id, call)
 
     async def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
         """Returns what leases and settles records for one member of a Kafka share group."""

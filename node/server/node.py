@@ -51,7 +51,7 @@ from node.api.mqtt.parts import SubscriptionLimits
 from node.base import startup
 from node.base.background.timing import poll_until
 from node.base.config import NodeConfig
-from node.base.counters import NodeCounters, watch_loop
+from node.base.counters import NodeCounters, thread_busy_s, watch_loop
 from node.base.encryption.key_source import KeySource
 from node.base.rpc.errors import status_of
 from node.base.rpc.peer_channel import PeerChannel, PeerServices
@@ -356,6 +356,7 @@ class Node:
             engine=folder.engine,
             new_transport=new_transport,
             clock=self.clock,
+            busy_s=thread_busy_s,
             random=self.random,
             failed=self._failed,
         )

@@ -94,10 +94,10 @@ from node.log.events.service import EventLog
 from node.log.placement.tiering import TieringChecks
 from node.log.produce.disk_admission import DiskAdmission
 from node.log.produce.fan_out_window import FanOutWindow
+from node.log.produce.flow_control import FlowControl
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.parked import ParkedAppends
-from node.log.produce.pauses import PublisherPauses
 from node.log.produce.producers import ProducerService
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_context import Pace, SendContext
@@ -346,8 +346,8 @@ class Services:
             gate=self._gate,
             has_room=self._consuming.dispatchers.has_room,
             parked=ParkedAppends(router),
-            pauses=PublisherPauses(self._consuming.dispatchers.lagging, self._counters),
             pace=pace,
+            flow=FlowControl(router, self._cluster.load_of, self._counters),
         )
         self._producing = ProduceService(sending, self._random, options.produce)
         self._publisher: BatchingPublisher = BatchingPublisher(
@@ -416,7 +416,6 @@ class Services:
             spill_files=spill_files,
             events=self._events,
             dead_letters=self._dead_letters,
-            pauses=self._publisher.pauses,
         )
         refused = RefusedCopies(cluster, counters)
         self._routing: RoutingCore = RoutingCore(
@@ -441,7 +440,8 @@ class Services:
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
-        streams = self._new_stream_views()
+        readers = TopicReaders(self._reading, router.load, router.catalog, self._time, tasks)
+        streams = StreamViews(cluster, router, readers)
         self._queues = NamedQueues(
             router.catalog, replicated, streams, transient, inspector, refused
         )
@@ -457,12 +457,6 @@ class Services:
             counters=counters,
             tasks=tasks,
         )
-
-    def _new_stream_views(self) -> StreamViews:
-        reports = self._consuming.reader_reports
-        catalog = self._router.catalog
-        readers = TopicReaders(self._reading, reports, catalog, self._time, self._tasks)
-        return StreamViews(self._cluster, self._router, readers)
 
     def _build_mqtt(self) -> None:
         """Every node runs these, even without an MQTT port, since it may lead their partitions."""
@@ -568,7 +562,6 @@ class Services:
         exporter = BackupExporter(cluster, router, access, self._transactions, self._tasks)
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
-        reports = self._consuming.reader_reports
         groups, share_groups, group_configs = self._new_group_apis()
         queues = QueueApi(self._queues, admission, self._admin.ranking)
         renaming = StreamRenaming(router, access, self._random)
@@ -594,7 +587,7 @@ class Services:
             backup=BackupApi(exporter, importer, self._arrivals, admission),
             publisher=self._new_publish_api(),
             log_writing=self._new_log_writing_api(),
-            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission, reports),
+            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
             queues=queues,
             routing=routing,
             consuming=ConsumingApi(admission),
@@ -603,7 +596,7 @@ class Services:
             groups=groups,
             share_groups=share_groups,
             group_configs=group_configs,
-            stream_entries=StreamEntriesApi(self._entries, router, admission, usage, reports),
+            stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             stream_renaming=StreamRenamingApi(renaming, admission, self._barrier),
             stream_groups=StreamGroupApi(self._stream_groups, admission, admin, self._wall_ms),
             channels=self._new_channel_api(),
@@ -774,11 +767,10 @@ class Services:
     def start_draining(self) -> None:
         """Asks readers to move to other nodes. All requests are still served."""
         self.draining.set()
-        self._producing.node.pauses.stop()
 
     async def stop(self, *, grace_s: float) -> None:
         """Rejects new work, waits up to `grace_s` for accepted work, and ends all tasks."""
-        self.start_draining()
+        self.draining.set()
         self.block_publishers(False)
         deadline = Deadline(grace_s)
         self._timer.stop()

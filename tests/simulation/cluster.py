@@ -72,6 +72,7 @@ class SimNode:
         self.remote = cluster.remote
         self.copies = 0  # how often its files were copied, which changes their fingerprint
         self.clock = SimClock()
+        self.busy_s: Callable[[], float] = float  # its CPU time besides the loop's `spend`
         self.incarnation = f"i{node_id}.1"
         self.cluster_id = ""
         self.initial_peers: dict[int, str] = {}  # none: those of the cluster
@@ -132,6 +133,7 @@ class SimNode:
             engine=self.engine,
             new_transport=new_transport,
             clock=self.clock,
+            busy_s=lambda: asyncio.get_running_loop().spent_s + self.busy_s(),
             random=random,
             failed=lambda error: task_failed("the broker", error),
         )

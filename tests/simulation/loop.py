@@ -81,6 +81,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self._now = 0.0
+        self.spent_s = 0.0  # the total of `spend`
         self._timers: list[tuple[float, int, _Handle]] = []
         self._timer_count = 0  # equal times run in the order they were asked for
         self._hops_here = 0
@@ -108,6 +109,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def spend(self, seconds: float) -> None:
         """Lets time pass within a callback, as work on a processor would."""
         self._now += seconds
+        self.spent_s += seconds
         self._hops_here = 0
         self.call_at(self._now, int)  # The loop must jump no further.
         self._jump()

@@ -27,7 +27,7 @@ PUBLIC = _each("node", "__main__ config console demo local_cluster local_node te
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
-    *_each("cluster", "api features interfaces loop_pass pages pump tasks"),
+    *_each("cluster", "api features interfaces load loop_pass pages pump tasks"),
     *_each("cluster", "worker_address worker_names"),
     *_each("cluster.controller", "catalog commands model plan"),
 )

@@ -125,11 +125,6 @@ class RoutingApi:
             self._check_room(messages, context)
             context.client.published += len(messages)
             failures = await publisher.store(messages)
-            copies = self._core.copies
-            if copies.pauses.slowed:
-                await copies.pauses.wait(
-                    copies.destinations_of(messages).values(), Deadline.of(context).at
-                )
             results = await self._core.work.run(report.results(messages, failures))
             return pb.PublishResponse(results=results)
 

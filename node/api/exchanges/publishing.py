@@ -70,8 +70,6 @@ T = TypeVar("T")
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas allow it to continue.
 _PAUSE_STEP_S = 0.25
-# A slowed caller may have this much unanswered, in case it does not wait for confirmations.
-_SLOWED_BYTES_MAX = 512 << 10
 
 
 class ExchangePublisher(OrderedPublisher):
@@ -91,7 +89,8 @@ class ExchangePublisher(OrderedPublisher):
         ticket: Ticket,
         on_refusal: RefusalListener | None = None,
     ) -> None:
-        super().__init__(core, ticket.context.restricted_user, on_refusal)
+        context = ticket.context
+        super().__init__(core, context.restricted_user, context.client.net_published, on_refusal)
         self._admission = admission
         self._usage = usage
         self._disk = disk_admission.disk
@@ -320,29 +319,13 @@ class ExchangePublisher(OrderedPublisher):
     @property
     def has_room(self) -> bool:
         """Returns whether the quotas and the queues of the last messages allow more."""
-        if self._pauses.slowed and self._must_await_answers():
-            return False
         return not self._sequence.submissions and not self._pause_s() and super().has_room
 
     async def room(self) -> None:
         await self._sequence.idle()
-        while self._must_await_answers():
-            self._released.clear()
-            await self._released.wait()
         await super().room()
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
-
-    def _must_await_answers(self) -> bool:
-        if self._unanswered_bytes < _SLOWED_BYTES_MAX:
-            return False
-        # The acknowledgements that would drain these queues arrive behind the caller's messages.
-        consumed = set(self._context.client.acknowledged_queues.values())
-        return self._pauses.slows(
-            paused
-            for storage_id, paused in self._destinations.items()
-            if storage_id not in consumed
-        )
 
     async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
         """Waits until messages that were routed earlier can be stored."""
@@ -353,12 +336,6 @@ class ExchangePublisher(OrderedPublisher):
             return (message.route for message in messages)
 
         await self.await_disk(routes, lambda found: found)
-
-    async def pause_after_commit(self, messages: Sequence[RoutedMessage]) -> None:
-        """Applies flow control to a transaction. The caller must first finish its settlements, or
-        its consumers would count as waiting for the broker, and prolong the pause."""
-        if self._pauses.slowed:
-            await self._pauses.wait(self._core.copies.destinations_of(messages).values())
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""

@@ -185,6 +185,7 @@ class MqttClient:
             self._parts.router,
             self._access.namespace,
             user=principal.restricted_name,
+            sent=self._access.context.client.net_published,
             author=_owner(principal),
             on_stored=self._access.charge_copies if principal.restricted_name else None,
         )

@@ -18,7 +18,6 @@ from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
 from node.base.rpc.errors import RequestRefused
-from node.delivery.push.flow_control import MemoryFlowControl
 from node.delivery.push.shared_prefetch import PrefetchMember, SharedPrefetch
 from node.messaging.mqtt.routing.shares import ShareMember
 from node.messaging.mqtt.sessions.in_flight import SPARE_IDS
@@ -102,7 +101,6 @@ class DeliveryQueue:
         # These are set when a shared subscription begins to compete with another queue.
         self.shared_prefetch: SharedPrefetch | None = None
         self.session_window: PrefetchMember | None = None
-        self.flow: MemoryFlowControl | None = None  # once live messages have waited for the window
         self._receiver = receiver
         self._access = access
         self._parts = parts
@@ -317,11 +315,9 @@ class DeliveryQueue:
         while len(self._live.messages) > self._live.deferred and not self.retained.is_reading:
             message, size = self._live.messages[0]
             if message.qos and not has_window:
-                self.flow = self.flow or MemoryFlowControl(self._live.messages)
                 return None
             self._live.messages.popleft()
-            if self.flow is not None and self._live.messages:
-                self.flow.delivered(len(self.in_flight) + 1)
+            self._parts.live.load.delivered(self, 1, has_backlog=bool(self._live.messages))
             self._hold_live(-size)
             if self._live.due:
                 self._live.due -= 1

@@ -324,12 +324,7 @@ class Subscriptions:
         if not wanted or not access.may_receive(published.topic):
             return 0
         copy = _copy(published, wanted)
-        if copy.qos and self.session:
-            return 0
-        flow = self.deliveries.flow
-        if flow is not None and (pause_ms := flow.charge()):
-            message.on_pause(pause_ms)
-        return self.deliveries.add_live(copy)
+        return 0 if copy.qos and self.session else self.deliveries.add_live(copy)
 
     @property
     def withheld_shares(self) -> list[str]:

@@ -100,7 +100,6 @@ class Consumption:
         if (ticket := self._ticket) is not None:
             self._ticket = None
             self.source.detach(self)
-            ticket.context.client.acknowledged_queues.pop(self, None)
             ticket.__exit__()
         if self._pause is not None:
             self._pause.cancel()
@@ -181,8 +180,6 @@ class ConsumingApi:
                 ticket.__exit__()
                 raise
             consumption = Consumption(source, receiver, ticket, self._quotas)
-            if not receiver.is_auto_ack:
-                context.client.acknowledged_queues[consumption] = queue.storage_id
             try:
                 await source.attach(consumption, is_exclusive=is_exclusive, options=options)
                 if ticket.revocation is not None:

@@ -30,8 +30,6 @@ from node.api.transactions.calls import TransactionApi
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.flow_control import BATCH_RECORDS_MIN
-from node.delivery.stream.flow_control import ReaderReports
 from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
 from node.log.redis_streams.batch import IdOrFailure as IdOrFailure
 from node.log.redis_streams.batch import NewEntry as NewEntry
@@ -211,7 +209,6 @@ class StreamEntriesApi:
     _router: PartitionRouter
     _admission: Admission
     _usage: NamespaceUsage
-    _reports: ReaderReports
 
     def __post_init__(self) -> None:
         self.watching = TopicArrivals(self._router).watching
@@ -277,7 +274,6 @@ class StreamEntriesApi:
                 result = await self._service.change(*single_change, Deadline.of(context))
                 for expiry in expiries:
                     expiry.outcomes[:] = result.expiry_outcomes
-                await self._pause_after(additions, context)
                 return [list(added_of(result)) for _ in additions]
             outcomes: list[list[IdOrFailure]] = [[] for _ in additions]
             planned: list[PlannedBatch] = []
@@ -290,15 +286,7 @@ class StreamEntriesApi:
             await transactions.commit_planned(planned, acks, context)
             for (writer, entries), added in zip(additions, outcomes, strict=True):
                 await self._trim_committed(writer, entries, added, context)
-            await self._pause_after(additions, context)
             return outcomes
-
-    async def _pause_after(
-        self, additions: Sequence[AdmittedEntries], context: RequestContext
-    ) -> None:
-        if self._service.pauses.slowed:
-            topics = [writer.topic for writer, _ in additions]
-            await self._service.pauses.wait(topics, Deadline.of(context).at)
 
     @_retried_in_successor
     async def change(
@@ -342,15 +330,8 @@ class StreamEntriesApi:
             if wait_s := quotas.wait_s(context.principal, Traffic.CONSUME):
                 await ticket.sleep(wait_s)
             deadline = Deadline.of(context, wait_ms=request.wait_ms)
-            now = asyncio.get_running_loop().time
-            begun_at = now()
             with context.client.poll(found.name):
                 page = await ticket.guard(partial(self._service.read, group_id, request, deadline))
-            if page.next_offset and _follows_stream(request):
-                had_backlog = page.is_full and not request.wait_ms
-                waited_s = now() - begun_at if had_backlog else 0.0
-                reader = context.origin().connection_id
-                self._reports.add(group_id, reader, page.next_offset, waited_s)
             context.client.delivered += len(page.records)
             if context.authorizer is not None:
                 quotas.charge(context.principal, Traffic.CONSUME, page.ByteSize())
@@ -508,10 +489,3 @@ def _check_record(record: bytes, writer: EntryWriter) -> None:
     if writer.limits.requires_keys and not Record.FromString(record).HasField("key"):
         text = "the entry has no field 'key', which a compacted topic requires"
         raise RequestRefused("MALFORMED_BATCH", text)
-
-
-def _follows_stream(request: pb.ReadEntriesRequest) -> bool:
-    """Returns whether a read asks for a batch of the entries after a known one, as XREAD does."""
-    if request.is_reverse or 0 < request.count_max < BATCH_RECORDS_MIN:
-        return False
-    return unpack_id(request.first_id) > 1 and unpack_id(request.last_id) == ID_MAX

@@ -14,7 +14,6 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.delivery.stream.flow_control import ReaderReports
 from node.log.read.fetch import ASK_S, FetchService
 from node.log.read.fetch import FetchedPartition as FetchedPartition
 from node.log.read.newest import NewestRecords
@@ -26,7 +25,6 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 _PARTITIONS_PER_TURN = 500
-_FETCHING_WEIGHT = 0.6  # A client works on one response while it fetches the next.
 
 
 @dataclass(eq=False, repr=False)
@@ -37,7 +35,6 @@ class LogReadingApi:
     _newest: NewestRecords
     _router: PartitionRouter
     _admission: Admission
-    _reports: ReaderReports
 
     def __post_init__(self) -> None:
         self.replicas = self._service.replicas
@@ -91,15 +88,6 @@ class LogReadingApi:
         context.client.delivered += records
         if context.authorizer is not None:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
-
-    def control_flow(
-        self, fetched: FetchedPartition, first: int, waited_s: float, context: RequestContext
-    ) -> None:
-        """Reports that a response has records from `first` on, and took `waited_s` to fill."""
-        is_behind = fetched.offset < fetched.readable_end
-        weight = _FETCHING_WEIGHT if is_behind else 0
-        reader = context.origin().connection_id
-        self._reports.add(fetched.group_id, reader, first, weight * waited_s)
 
     async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
         """Sets the topic and the Raft group of each partition, or its refusal."""

@@ -48,7 +48,6 @@ class AppendTarget(NamedTuple):
     first_offset: int  # This is what the replica on this node knows, or -1.
     uses_append_time: bool
     kafka_limits: KafkaLimits | None
-    is_slowed: bool  # by flow control
 
 
 class SelfFencedSequence(NamedTuple):
@@ -112,7 +111,6 @@ class LogWritingApi:
                 first_offset,
                 settings.uses_append_time,
                 settings.kafka_limits,
-                found.number in self.service.node.pauses.slowed,
             )
 
     async def append(

@@ -20,6 +20,7 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import HOLD_S, Send
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
+from node.log.produce.flow_control import REQUEST_BYTES, PublishWindow
 from node.log.produce.producers import ProducerService
 from node.log.produce.publications import PublishedRecord as Published
 from node.log.produce.publisher import BatchingPublisher
@@ -28,7 +29,7 @@ from node.log.produce.unary import UnaryProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Record
 
-__all__ = ["PublishApi", "Published"]
+__all__ = ["REQUEST_BYTES", "PublishApi", "Published"]
 
 
 @dataclass(eq=False, repr=False)
@@ -50,6 +51,11 @@ class PublishApi:
             "OpenProducer", ownership.open, on_topics, AccessRule(None, "name"), ownership.name_rule
         )
         self._rules = PRODUCE, ownership.identity_rule
+        self.leaders = self._service.node.flow.leaders
+
+    def new_window(self, client: ClientActivity) -> PublishWindow:
+        """Returns the flow control of a connection or stream that pipelines its requests."""
+        return PublishWindow(self._service.node.flow, client.net_published)
 
     async def publish_batch(
         self, received: ReceivedProduce, context: RequestContext
@@ -107,7 +113,10 @@ class PublishApi:
             send = partial(_send_counted, send, context.client)
             admit = partial(self._admit, ticket)
             user = context.restricted_user
-            await self._service.produce_stream(requests, send, admit=admit, user=user)
+            window = self.new_window(context.client)
+            await self._service.produce_stream(
+                requests, send, admit=admit, user=user, window=window
+            )
 
     def _admit(self, ticket: Ticket, received: ReceivedProduce) -> Awaitable[None] | None:
         """Checks one request. Raises RequestRefused.

@@ -75,7 +75,7 @@ class TransactionApi:
         # These are the idle sessions of buffered transactions, each with its last number.
         self._idle_sessions: list[tuple[str, int]] = []
         self.fenced = FencedTransactionApi(
-            self._service.router, self._service.coordinators, self._service.steps, self._admission
+            self._service.router, self._service.coordinators, self._admission
         )
         query = self._admission.query
         self.open_transactional_producer = query(
@@ -112,7 +112,7 @@ class TransactionApi:
             with auditing_denial(self._admission, ticket):
                 steps = self._service.steps
                 deadline = Deadline.of(context)
-                run = partial(steps.transact, caller, request, messages, deadline, is_paced=True)
+                run = partial(steps.transact, caller, request, messages, deadline)
                 user = context.restricted_user
                 response = await (self._charged(user, request, messages, run) if user else run())
             if request.end != pb.TRANSACTION_END_ABORT:

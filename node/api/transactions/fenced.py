@@ -16,7 +16,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import check_within, ignoring
 from node.messaging.transactions.coordinators import Caller, Coordinators
 from node.messaging.transactions.participants import ref_of
-from node.messaging.transactions.steps import TIMEOUT_MS_MAX, StepRunner
+from node.messaging.transactions.steps import TIMEOUT_MS_MAX
 from node.partition.commands import TransactionRef
 from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.partition_router import PartitionRouter
@@ -43,7 +43,6 @@ class FencedTransactionApi:
 
     _router: PartitionRouter
     _coordinators: Coordinators
-    _steps: StepRunner
     _admission: Admission
 
     async def open(
@@ -91,30 +90,20 @@ class FencedTransactionApi:
         *,
         must_exist: bool = False,
         may_begin: bool = True,
-        is_paced: bool = False,
     ) -> TransactionRef:
         """Adds partitions to the open transaction, or to a new one if it `may_begin` one. With
-        `must_exist`, it only verifies that. The calls that write check the rights on topics.
-
-        A call that precedes a write `is_paced` by flow control. The commit cannot be delayed
-        instead, because it may reach a node that does not know the pauses.
-        """
+        `must_exist`, it only verifies that. The calls that write check the rights on topics."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._authorize(ticket, transactional_id)
             command = self._command(caller, producer)
             deadline = Deadline.of(context)
             command.join.only_verifies = must_exist
             command.join.never_begins = not may_begin
-            topics = []
             for name, partition in partitions:
                 topic = await self._router.topic(context.qualify(name), None, deadline)
                 topic = await self._router.with_partition(topic, partition, deadline)
                 command.join.participants.append(self._router.group_id(topic, partition))
-                topics.append(topic)
-            transaction = (await self._coordinators.ask(command, deadline)).transaction
-            if is_paced:
-                await self._steps.pace(topics, transaction, deadline)
-            return ref_of(caller.key, transaction)
+            return ref_of(caller.key, (await self._coordinators.ask(command, deadline)).transaction)
 
     async def end(
         self,

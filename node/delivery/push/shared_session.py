@@ -28,7 +28,6 @@ from node.delivery.push.source import (
     Disposition,
     SourcedMessage,
 )
-from node.delivery.queue.flow_control import WaitMeter
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.settlement_plan import SettlementPlan
@@ -74,7 +73,6 @@ class SharedSession:
         self.paused: dict[int, PartitionHoldings] = {}
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
-        self.waits = WaitMeter()
         self._has_ended = False
         self._window_bytes = 0
         self._requested_max = 0
@@ -172,7 +170,6 @@ class SharedSession:
 
     def forget(self, receipts: Sequence[Any]) -> None:
         """Stops counting records that a transaction has settled."""
-        self.session.credit.window.waited_us = self.waits.total_until_now_us()
         for lease, _ in receipts:
             if not lease.holdings.is_void:
                 lease.holdings.delivered -= 1
@@ -238,7 +235,6 @@ class SharedSession:
             elif holdings.unsent and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 request = holdings.next_request()
-                request.waited_us = self.waits.total_us
                 answered = partial(self._settled, holdings)
                 self.session.settlements.settle_directly(
                     holdings.partition, request, answered, may_defer=may_defer

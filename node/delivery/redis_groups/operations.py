@@ -113,7 +113,6 @@ class RedisGroupLeader:
 
     async def _step(self, local: LocalReplica, request: pb.StepRequest) -> pb.StepResponse:
         leader = await self._leader(local, request.subscription_id)
-        begun_at = asyncio.get_running_loop().time()
         step = request.step
         if step.kind == _Step.KIND_READ_NEW:
             await _admit_reader(local, leader)
@@ -151,9 +150,7 @@ class RedisGroupLeader:
                 with suppress(NotCached):  # The caller asks for the rest.
                     response.bodies.done = await fill_at(response.bodies.page, local.store, offsets)
         if step.kind == _Step.KIND_READ_NEW and not leader.has_ended:
-            # The consumer also waits for its own node, which may be the busier one.
-            since = min(begun_at, asyncio.get_running_loop().time() - request.read_us / 1e6)
-            leader.flow.group_read(step.consumer, len(result.entries.ms), since)
+            leader.count_delivered(len(result.entries.ms))
         return response
 
     async def _submit(

@@ -107,7 +107,6 @@ class RedisGroupService:
         self._sequences = count(1)
         self._awaited: dict[Group, dict[int, None]] = {}  # unanswered sequences, in rising order
         self._drained: dict[Group, None] = {}  # groups whose last read took all that was there
-        self._read_us: dict[Group, int] = {}  # the duration of the last read of the others
 
     async def step(
         self,
@@ -211,7 +210,6 @@ class RedisGroupService:
         request.step.caller = self._caller
         request.step.sequence = sequence
         request.step.floor = next(iter(awaited))  # No lower sequence will be sent again.
-        request.read_us = self._read_us.get(group, 0)
         early = None if encode is None else EarlyRead(encode)
         early_reads = self._operations.early_reads
         if early is not None:
@@ -235,7 +233,8 @@ class RedisGroupService:
             # copied, because a field of a protobuf message keeps the whole message alive.
             result = deepcopy(result)
             pages = []
-            done = size = 0
+            done = 0
+            size = 0
             del answer
             await room.await_room()
         offsets = result.entries.offsets
@@ -273,20 +272,12 @@ class RedisGroupService:
             )
             if not (await self._ask(group, self._operations.wait, request)).should_read:
                 return StepReply(pb.StepResult())
-        now = asyncio.get_running_loop().time
-        begun_at = now()
-        size = entries_max(step, 0)
-        outcome = await self._search(group, step, size, room, encode)
+        outcome = await self._search(group, step, entries_max(step, 0), room, encode)
         self._drained.pop(group, None)
-        self._read_us.pop(group, None)
         if is_woken or len(outcome.result.entries.ms) < step.count:
             self._drained[group] = None
             if len(self._drained) > _DRAINED_MAX:
                 del self._drained[next(iter(self._drained))]
-        elif step.count <= size:
-            self._read_us[group] = int(1e6 * (now() - begun_at))
-            if len(self._read_us) > _DRAINED_MAX:
-                del self._read_us[next(iter(self._read_us))]
         return outcome
 
     async def wait(self, queues: Sequence[WaitQueue], since_ms: int, count: int) -> WaitQueue:

@@ -24,8 +24,6 @@ from cluster.tasks import TaskGroup
 from node.base.records.sparse import offsets_and_size
 from node.base.rpc.errors import RequestRefused
 from node.delivery.consumer_stream import WINDOW_BYTES, ConsumerStream, SessionRequest
-from node.delivery.queue.flow_control import waiting_weight
-from node.delivery.stream.flow_control import ReaderReports
 from node.log.read.local import cut_delivery
 from node.log.read.request import ReceiveLimits
 from node.log.read.service import ReadService
@@ -39,8 +37,6 @@ _RETRY_S = 0.5
 _FILL_S = 0.05
 # A partition that stores no commit for this long stops delaying the others.
 _STORE_S = 0.5
-# A delivery and its commit need about so many iterations of the event loop to pass through gRPC.
-_ROUND_TRIP_ITERATIONS = 8
 
 _Batches = deque[tuple[Sequence[int], int]]  # the offsets and the bytes of each batch
 
@@ -104,7 +100,6 @@ class StreamFeed:
     request: SessionRequest
     stream: ConsumerStream
     reading: ReadService
-    reports: ReaderReports
 
     def __post_init__(self) -> None:
         opened = self.request.opened
@@ -116,7 +111,6 @@ class StreamFeed:
         self._paused: set[int] = set()
         self._held_records = 0
         self._held_bytes = 0
-        self._meter = self.reports.new_meter(_ROUND_TRIP_ITERATIONS)
         self._changed = asyncio.Event()  # restarts the Read
         self._freed = asyncio.Event()  # pulsed when the window may have room
 
@@ -290,7 +284,6 @@ class StreamFeed:
                     else:
                         self._skip(owned, piece.record_skipped)
             done += count
-            self._meter.sent(owned.group_id, end, count, self._held_records)
 
     def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         offsets, size = offsets_and_size(delivery)
@@ -311,8 +304,6 @@ class StreamFeed:
     async def _commits_stored(self, owned: OwnedPartition) -> None:
         """Returns when less than a window of records awaits a stored commit. If that takes long,
         the Read restarts without this partition."""
-        now = asyncio.get_running_loop().time
-        since = now()
         try:
             async with asyncio.timeout(_STORE_S):
                 while owned.unstored > 0 and owned.unstored >= self.window_records:
@@ -321,8 +312,6 @@ class StreamFeed:
             owned.is_late = True
             self._changed.set()
             await asyncio.Event().wait()  # until the restart cancels this task
-        room = max(0, self.window_records - self._held_records)
-        self._meter.waited(waiting_weight(room, self._held_records) * (now() - since))
 
     async def _until_fitting(self, records: int, size: int) -> int:
         """Waits until at least one of these records may be sent, and returns how many."""

@@ -30,6 +30,7 @@ from node.delivery.stream.member import StreamMember
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.renewal import OwnershipRenewal
 from node.log.read.positions import PositionService
+from node.log.read.service import ReadService
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.read_only import read_only_refusal
 from quorumq.v1 import messaging_pb2 as pb
@@ -44,7 +45,7 @@ class StreamSession(ConsumerSession):
         stream: ConsumerStream,
         router: PartitionRouter,
         owners: PartitionOwners,
-        feed: StreamFeed,
+        reading: ReadService,
         positions: PositionService,
         heartbeats: NodeHeartbeats,
     ) -> None:
@@ -54,7 +55,7 @@ class StreamSession(ConsumerSession):
         now = router.running_clock.time()
         self._liveness = SessionLiveness(self._heartbeat_keys, self._contact_leaders, heard_at=now)
         self._member = StreamMember(request, stream, router, owners, self._liveness)
-        self._feed = feed
+        self._feed = StreamFeed(request, stream, reading)
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
         self._held = HeldPartitions(self._member, self._feed, self._tasks)
         self._poller = AssignmentPoller(self._member, self._held)

@@ -92,12 +92,7 @@ class GroupAppender:
         self, host_id: int, request: pb.AppendCopiesRequest, deadline: Deadline
     ) -> pb.AppendCopiesResponse:
         """Sends a request to the leader. After RequestRefused, use another producer id."""
-        response = await self._router.ask(
-            host_id, self._operation, request, deadline, keeps_doubt=True
-        )
-        for number in sorted(response.pauses_ms):
-            self._node.pauses.begin(number, response.pauses_ms[number])
-        return response
+        return await self._router.ask(host_id, self._operation, request, deadline, keeps_doubt=True)
 
     async def _serve(
         self, host: LocalReplica, request: pb.AppendCopiesRequest
@@ -108,10 +103,10 @@ class GroupAppender:
         if (host.group_id, host.store.leader_term, request.producer_id) in self._serving:
             raise LeaderNotReady("an earlier attempt is in flight")
         answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
-        copies: list[_Copy] = []
+        awaited: list[int] = []
         if answer is None:
             try:
-                copies = await self._store_once(host, request)
+                awaited = await self._store_once(host, request)
             except Throttled as error:
                 raise LeaderNotReady(str(error)) from error
             answer = earlier_answer(host.store.machine, request.producer_id, request.sequence)
@@ -120,18 +115,11 @@ class GroupAppender:
         if isinstance(answer, CommandRefused):
             raise of_reply(answer)
         assert answer is not None, "an applied request has left no receipt"
-        awaited = [copy.number for copy in copies if copy.is_awaited]
-        response = pb.AppendCopiesResponse(unstored=answer, awaited_numbers=awaited)
-        pauses = self._node.pauses
-        for copy in copies:
-            is_lagging = copy.group_id in pauses.lagging
-            if is_lagging and (pause_ms := pauses.charge(copy.group_id, copy.append.record_count)):
-                response.pauses_ms[copy.number] = pause_ms
-        return response
+        return pb.AppendCopiesResponse(unstored=answer, awaited_numbers=awaited)
 
-    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> list[_Copy]:
+    async def _store_once(self, host: LocalReplica, request: pb.AppendCopiesRequest) -> list[int]:
         """Keeps repeats out until the entry is applied or lost, even if the caller leaves. Returns
-        the copies in the entry."""
+        the topics whose consumers were waiting."""
         term = host.store.leader_term
         key = host.group_id, term, request.producer_id
         self._serving.add(key)
@@ -160,7 +148,7 @@ class GroupAppender:
 
         proposal.add_done_callback(ended)
         await asyncio.shield(proposal)
-        return copies
+        return [copy.number for copy in copies if copy.is_awaited]
 
     async def _valid_copies(
         self, host: LocalReplica, request: pb.AppendCopiesRequest

@@ -67,7 +67,7 @@ class BatchingPublisher:
         self._timeouts = PublicationTimeouts()
         self._tasks = tasks
         self.shares = produce.shares
-        self.pauses = produce.node.pauses
+        self.flow = produce.node.flow
         self._gate = produce.queues.gate
         self._budget = Budget(bytes_max=bytes_max)
         context = BatcherContext(
@@ -127,10 +127,7 @@ class BatchingPublisher:
             self.shares.take(user, _held_bytes(encoded))
         try:
             outcomes = await self._publish_once(topic, records, encoded, deadline)
-            outcomes = await self._reroute_stale(topic, records, encoded, outcomes, deadline)
-            if self.pauses.slowed:
-                await self.pauses.wait([topic], deadline.at)
-            return outcomes
+            return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
         finally:
             if user:
                 self.shares.give(user, _held_bytes(encoded))

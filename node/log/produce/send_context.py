@@ -9,10 +9,10 @@ from cluster.interfaces import Engine
 from node.base.counters import NodeCounters
 from node.base.work.steps import Steps
 from node.log.produce.budget import Gate
+from node.log.produce.flow_control import FlowControl
 from node.log.produce.links import Links
 from node.log.produce.overflow import AppendGate
 from node.log.produce.parked import ParkedAppends
-from node.log.produce.pauses import PublisherPauses
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.storage.disk_watch import DiskRoom
 
@@ -34,5 +34,5 @@ class SendContext:
     has_room: AppendGate  # It returns False where `gate` would refuse, and dead-letters nothing.
     parked: ParkedAppends
     pace: Pace
-    pauses: PublisherPauses
+    flow: FlowControl
     memory_gate: Gate = field(default_factory=Gate)  # closed while the node is at its memory limit

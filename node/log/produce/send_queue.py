@@ -311,10 +311,6 @@ class SendQueue:
             reply = future.result()
             if isinstance(reply, (Appended, AppendedInPart)):
                 response = self._responses.stored(batch, reply, self._sent_to, self._loop.time())
-                if self.group_id in self._node.pauses.lagging:
-                    assert batch.append is not None
-                    records = batch.append.record_count
-                    response.pause_ms = self._node.pauses.charge(self.group_id, records)
                 self._finish(batch, response)
             else:
                 assert isinstance(reply, commands.CommandRefused), f"{reply!r} to an append"
@@ -409,9 +405,6 @@ class SendQueue:
     def _finish(self, batch: ProducedBatch, response: wire.ProduceResponse | None) -> None:
         """Sends the response, if there is one, and releases the batch."""
         if response is not None:
-            if response.pause_ms and not batch.leader_term:
-                self._node.pauses.begin(batch.topic.number, response.pause_ms)
-                response.pause_ms = 0
             batch.answer(response)
         if batch.state is State.SENT:
             self._in_flight -= 1

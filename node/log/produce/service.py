@@ -23,6 +23,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.base.work.runners import WorkPace
 from node.log.produce.batch import ProducedBatch
+from node.log.produce.flow_control import PublishWindow
 from node.log.produce.group_appends import GroupAppender
 from node.log.produce.requests import RequestResolver, refuse_oversized
 from node.log.produce.send_context import SendContext
@@ -99,10 +100,7 @@ class ProduceService:
         if (full := self.queues.full_budget(batches, size, user)) is not None:
             raise self.queues.throttled(full, user)
         self.queues.add(batches, size, user, answer_by=deadline.at)
-        response = await self._response(answered, batches)
-        if self.node.pauses.slowed:
-            await self.node.pauses.wait([topic], deadline.at)
-        return response
+        return await self._response(answered, batches)
 
     async def enqueue(
         self,
@@ -126,15 +124,11 @@ class ProduceService:
         size = len(received.batch or b"")
         topic, shares = await self.resolver.resolve(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
-        answer = partial(_set_response, answered)
-        # A transaction is slowed by `StepRunner.pace`, which knows its timeout.
-        if self.node.pauses.slowed and transaction is None:
-            answer = partial(self.node.pauses.delay, [topic], deadline.at, answer)
         batches = self.resolver.batches(
             received,
             topic,
             shares,
-            answer=answer,
+            answer=partial(_set_response, answered),
             finished=partial(self.queues.release, size, user),
             begun_at=begun_at,
         )
@@ -200,6 +194,7 @@ class ProduceService:
         *,
         admit: Admit | None,
         user: str = "",
+        window: PublishWindow | None = None,
     ) -> None:
         """Serves pipelined requests and reports each failure in its response. `admit` may refuse a
         request. It is None for requests that another node has admitted and forwarded; those fail
@@ -209,6 +204,8 @@ class ProduceService:
             bytes_max=self._limits.connection_bytes_max,
             requests_max=self._limits.connection_requests_max,
             counters=None if is_forwarded else self.node.counters,
+            window=window,
+            leaders=self.node.flow.leaders,
         )
         self._sessions[session] = None
         try:
@@ -272,8 +269,6 @@ class ProduceService:
                 session.topics.add(request, version, topic)
             if has_partition:
                 session.order(pending, self._router.group_id(topic, request.partition))
-            if self.node.pauses.slowed and not received.leader_term:
-                answer = partial(self.node.pauses.delay, [topic], begun_at + HOLD_S, answer)
             batches = self.resolver.batches(
                 received,
                 topic,

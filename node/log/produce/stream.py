@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable, Iterable
 
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Send
 from node.base.rpc.errors import RequestRefused, reason_of
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.budget import Budget
+from node.log.produce.flow_control import REQUEST_BYTES, PublishWindow
 from node.store.metadata.topics.model import Topic
 from node.v1 import wire_pb2 as wire
 
@@ -65,15 +67,26 @@ class TopicCache:
 
 class ProduceSession:
     """Holds the state of one stream. `budget` counts each request until its response is written, so
-    a client that reads no responses is blocked. `counters` counts the errors in responses."""
+    a client that reads no responses is blocked. `counters` counts the errors in responses.
+    A stream from another node has no `window`, because that node limits each of its clients."""
 
-    def __init__(self, *, bytes_max: int, requests_max: int, counters: NodeCounters | None) -> None:
+    def __init__(
+        self,
+        *,
+        bytes_max: int,
+        requests_max: int,
+        counters: NodeCounters | None,
+        window: PublishWindow | None,
+        leaders: Callable[[Iterable[int]], Iterable[int]],
+    ) -> None:
         self.budget = Budget(bytes_max=bytes_max, requests_max=requests_max)
         self.reader: asyncio.Task[None] | None = None
         self.refusal: RequestRefused | None = None  # the reason why reading has stopped
         self.topics = TopicCache()
         self.unfinished: dict[StreamRequest, None] = {}
         self._counters = counters
+        self._window = window
+        self._leaders = leaders
         self._last: dict[int, StreamRequest] = {}  # unanswered, by partition's group
         self._answers: deque[StreamRequest] = deque()
         self._wake: asyncio.Future[None] | None = None  # is set while the writer is idle
@@ -81,10 +94,22 @@ class ProduceSession:
     async def take(self, size: int) -> StreamRequest:
         """Waits until the budget admits a batch of `size` bytes, and returns its request."""
         request = StreamRequest(size)
-        while not self.budget.fits(request.held_bytes):
+        while not (self.budget.fits(request.held_bytes) and self._has_window()):
             await self.budget.given()
         self.budget.take(request.held_bytes)
+        if self._window is not None:
+            self._window.adjust(self._unanswered_bytes(), self._path)
         return request
+
+    def _has_window(self) -> bool:
+        return self._window is None or self._window.admits(self._unanswered_bytes())
+
+    def _unanswered_bytes(self) -> int:
+        return self.budget.bytes + self.budget.requests * REQUEST_BYTES
+
+    def _path(self) -> Iterable[int]:
+        batches = (batch for request in self.unfinished for batch in request.batches)
+        return self._leaders(batch.group_id for batch in batches)
 
     def expect_results(self, request: StreamRequest, count: int, *, text_bytes: int = 0) -> None:
         """Reserves memory for a response with `count` results and `text_bytes` of encoded data."""

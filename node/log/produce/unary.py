@@ -108,8 +108,6 @@ class UnaryProduce:
                 if burst is not None:
                     self._leave_burst(topic, burst)
             if response is not None:
-                if self._publisher.pauses.slowed:
-                    await self._publisher.pauses.wait([topic], deadline.at)
                 return response
         return await self._service.produce(received, deadline, user)
 

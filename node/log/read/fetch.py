@@ -369,13 +369,16 @@ class FetchService:
         try:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, fetched.offset, bytes_max)
-            responses = LocalSource(cursor, local, fetched.topic.topic_id).take()
+            source = LocalSource(cursor, local, fetched.topic.topic_id)
+            responses = source.take()
         except NotCached:
             return []  # The next fetch waits for it.
         except (CorruptEntry, CorruptRow) as error:
             if await self._router.repair(local, error):
                 return []
             raise refused_of(error) from error
+        records = cursor.next_offset - fetched.offset
+        self._router.load.delivered(fetched.group_id, records, has_backlog=source.has_more)
         fetched.offset = cursor.next_offset
         return [response.delivery for response in responses if response.HasField("delivery")]
 

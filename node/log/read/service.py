@@ -66,13 +66,11 @@ class ReadService:
         evict: Evict = asyncio.Task.cancel,
         is_forwarded: bool = False,
         heartbeat_s: float = HEARTBEAT_S,
-        on_sent: Callable[[int, int, int], None] | None = None,
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         """Raises RequestRefused before anything is sent. Later errors end only their partition.
 
         A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which
         receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
-        Otherwise, `on_sent` gets the group id, next offset and record count of each delivery.
         """
         self._refuse_if_full()
         task = asyncio.current_task()
@@ -105,9 +103,6 @@ class ReadService:
                     elif event == "delivery" and not (is_forwarded or drop):
                         offsets, size = offsets_and_size(response.delivery)
                         self.count_sent(len(offsets), size)
-                        if on_sent is not None:
-                            group_id = session.group_id(response.delivery.partition)
-                            on_sent(group_id, response.delivery.next_offset, len(offsets))
                     yield response
                     del response  # An idle stream would otherwise keep it in memory.
         finally:

@@ -186,9 +186,6 @@ class ReadSession:
         self._fetches = _RemoteFetches()
         self._tasks = TaskGroup("read", on_failure=self._failed)
 
-    def group_id(self, partition: int) -> int:
-        return self._cursors.all[partition].group_id
-
     async def responses(
         self, wanted: Sequence[pb.ReadPartition], heartbeat_s: float
     ) -> AsyncGenerator[wire.ReadResponse, None]:
@@ -479,7 +476,9 @@ class ReadSession:
 
     def _take_from(self, source: Source) -> list[wire.ReadResponse]:
         try:
-            responses = self._take_for_relay(source) if self._is_forwarded else source.take()
+            responses = (
+                self._take_local(source) if isinstance(source, LocalSource) else source.take()
+            )
         except (CorruptEntry, CorruptRow) as error:
             assert isinstance(source, LocalSource), f"{source} reads no storage"
             self._close(source)
@@ -491,10 +490,16 @@ class ReadSession:
             self._ready[source] = None  # It moves behind the others.
         return [sent for response in responses for sent in self._send(response)]
 
-    def _take_for_relay(self, source: Source) -> list[wire.ReadResponse]:
+    def _take_local(self, source: LocalSource) -> list[wire.ReadResponse]:
+        first = source.cursor.next_offset
+        responses = self._take_for_relay(source) if self._is_forwarded else source.take()
+        records = source.cursor.next_offset - first
+        self._node.router.load.delivered(source, records, has_backlog=source.has_more)
+        return responses
+
+    def _take_for_relay(self, source: LocalSource) -> list[wire.ReadResponse]:
         """Takes the responses for another node, and reports removed records at their end by an
         empty delivery. That node's reader may be waiting to pass the boundary of a growth."""
-        assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
         cursor = source.cursor
         before = source.cursor.next_offset
         responses = source.take()

@@ -93,7 +93,6 @@ class RedisStreamLeader:
     """The partition operations that RedisStreamService calls. Each is safe to repeat."""
 
     def __init__(self, node: SendContext, access: CatalogAccess) -> None:
-        self.pauses = node.pauses
         self._access = access
         self._node = node
         self._router = node.router
@@ -163,6 +162,10 @@ class RedisStreamLeader:
         while True:
             page = pb.EntryPage()
             await fill_between(page, store, *bounds, is_reverse=request.is_reverse)
+            if page.records and not request.is_reverse:
+                count = len(page.records)
+                has_backlog = page.is_full or count == request.count_max
+                self._router.load.delivered(local.group_id, count, has_backlog=has_backlog)
             if page.records or not await next_change(store, deadline):
                 return page
 
@@ -252,10 +255,7 @@ class RedisStreamLeader:
             raise LeaderNotReady("the length of the queue is not known yet")
         with _announcing(local, request.change.writer, append):
             reply = await _propose(local, append, store.leader_term)
-        result = self._count(append, reply, begun_at)
-        if local.group_id in self.pauses.lagging:
-            result.pause_ms = self.pauses.charge(local.group_id, append.record_count)
-        return result
+        return self._count(append, reply, begun_at)
 
     async def _ingest(self, local: LocalReplica, topic: Topic, batch: bytes) -> Append:
         """Validates a batch, unless the replica cannot take records now."""

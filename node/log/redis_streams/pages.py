@@ -175,7 +175,6 @@ async def fill_between(
             records, size = _fitting([batch_records[offset - base] for offset in offsets], room)
             page.records.extend(records)
             id_runs.append(pack_ranges(ids_at(ids, base, offsets[: len(records)])))
-            page.next_offset = offsets[len(records) - 1] + 1
             wanted -= len(records)
             room -= size
             opened_bytes += cost

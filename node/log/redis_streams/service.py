@@ -111,7 +111,6 @@ class RedisStreamService:
         gate: Gate,
     ) -> None:
         self._gate = gate
-        self.pauses = leader.pauses
         self._router = router
         self._random = random
         expiry = StreamExpiry(cluster, router, access, leader.change, may_delete, events, tasks)
@@ -241,7 +240,7 @@ class RedisStreamService:
         request.change.writer = self._first_writer + writer
         request.change.number = next(self._numbers)
         try:
-            result = await self._router.ask(group_id, self._change, request, deadline)
+            return await self._router.ask(group_id, self._change, request, deadline)
         except DeletedInDoubt as refused:  # The change must not be repeated in a successor.
             raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
         except RequestRefused as refused:
@@ -249,9 +248,6 @@ class RedisStreamService:
             if is_missing and (topic := self._router.catalog.topic_by_name(request.topic)):
                 await self._router.latest(topic)  # The leader has learned of a RENAME first.
             raise
-        if result.pause_ms and (topic := self._router.catalog.topic_by_name(request.topic)):
-            self.pauses.begin(topic.number, result.pause_ms)
-        return result
 
     async def _store_next(self, group_id: int, lane: deque[_WaitingBatch]) -> None:
         if len(lane[0].callers) > 1:
@@ -267,22 +263,14 @@ class RedisStreamService:
         except Exception as error:  # It becomes the answer, and `refused_of` logs any bug.
             self._finish(waiting, refused_of(error))
         else:
-            self._finish(waiting, added_of(result), result.pause_ms)
+            self._finish(waiting, added_of(result))
 
     def _abandon(self, waiting: _WaitingBatch) -> None:
         self._finish(waiting, draining())
 
     def _finish(
-        self,
-        waiting: _WaitingBatch,
-        outcomes: Sequence[IdOrFailure] | RequestRefused,
-        pause_ms: int = 0,
+        self, waiting: _WaitingBatch, outcomes: Sequence[IdOrFailure] | RequestRefused
     ) -> None:
         count = len(waiting.batch)
         self._budget.give(waiting.batch.size + count * _ENTRY_BYTES)
-        if isinstance(outcomes, RequestRefused):
-            waiting.answer([outcomes] * count)
-        elif pause_ms and (topic := self._router.catalog.topic_by_name(waiting.batch.topic)):
-            self.pauses.delay([topic], waiting.deadline.at, waiting.answer, outcomes)
-        else:
-            waiting.answer(outcomes)
+        waiting.answer([outcomes] * count if isinstance(outcomes, RequestRefused) else outcomes)

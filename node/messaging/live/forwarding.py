@@ -111,8 +111,6 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
     def _answered(self, batch: Sequence[_Forwarded], response: pb.LiveForwardResponse) -> None:
         self._counters.live_forwarded_messages += len(batch)
         self._mark_quiet([batch[position] for position in response.in_empty_space])
-        for position, pause_ms in sorted(response.pauses_ms.items()):
-            batch[position].message.on_pause(pause_ms)
         for parcel, count in zip(batch, response.counts, strict=True):
             self._end(parcel)
             if not count and parcel.message.on_unmatched is not None:

@@ -45,8 +45,6 @@ class LiveMessage:
     # Called with the namespace and the topic if no node has a subscriber.
     on_unmatched: Callable[[str, str], None] | None = None
     candidate_nodes: int = 1  # the number of nodes that may still have a subscriber
-    # Called with the milliseconds for which a subscriber asks the publisher to pause.
-    on_pause: Callable[[int], object] = int
 
     def rule_out_node(self) -> None:
         self.candidate_nodes -= 1

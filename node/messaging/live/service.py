@@ -54,6 +54,7 @@ class LiveFanOut:
         self, cluster: Cluster, work: PacedWork, counters: NodeCounters, tasks: TaskGroup
     ) -> None:
         self.counters = counters
+        self.load = cluster.load
         self._cluster = cluster
         self._work = work
         self._tasks = tasks
@@ -227,6 +228,10 @@ class LiveFanOut:
             return False
         return not (self._is_joining or any(map(_is_congested, self._links.values())))
 
+    def linked_nodes(self) -> list[int]:
+        """Returns the nodes to which messages have been forwarded."""
+        return list(self._links)
+
     def is_behind(self, space: Space) -> bool:
         """Returns whether so much waits that even publishers who need no count should await it."""
         subscribers = self._spaces.get(space)
@@ -269,8 +274,7 @@ class LiveFanOut:
                 self._reported_until[request.node_id] = self._now() + _REPORTED_S
                 self._stopped.discard(request.node_id)
             for topic, data in zip(section.topics, section.data, strict=True):
-                message = LiveMessage(space, topic, data, on_pause=partial(answer.pause, position))
-                self.deliver(message, partial(answer.count, position))
+                self.deliver(LiveMessage(space, topic, data), partial(answer.count, position))
                 position += 1
         return answer.future
 
@@ -300,9 +304,6 @@ class _Answer:
         self.future: asyncio.Future[pb.LiveForwardResponse]
         self.future = asyncio.get_running_loop().create_future()
         self._missing = messages
-
-    def pause(self, position: int, pause_ms: int) -> None:
-        self.response.pauses_ms[position] = max(pause_ms, self.response.pauses_ms[position])
 
     def count(self, position: int, count: int) -> None:
         if count:

@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
-from math import inf
 from typing import Any, NamedTuple
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -25,6 +24,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import NotQuick
 from node.log.produce.fan_out_window import is_wide
+from node.log.produce.flow_control import REQUEST_BYTES
 from node.log.produce.send_queues import draining, no_room
 from node.messaging.live.model import LiveMessage, SpaceKind
 from node.messaging.live.service import LiveFanOut
@@ -88,13 +88,14 @@ class MqttPublisher(OrderedPublisher):
         namespace: str,
         *,
         user: str = "",
+        sent: Callable[[], int] = int,
         author: str = "",
         reaches_topics: bool = True,
         on_stored: Callable[[MqttMessage, int], None] | None = None,
     ) -> None:
         """Without `reaches_topics`, messages are neither retained nor mapped. Mapped messages name
         `author` as their user. `on_stored` gets each message and its number of stored copies."""
-        super().__init__(router.routing, user, is_withdrawable=True)
+        super().__init__(router.routing, user, sent, is_withdrawable=True)
         self._router = router
         self._namespace = namespace
         self._author = author
@@ -124,7 +125,6 @@ class MqttPublisher(OrderedPublisher):
         is_costly = message.user_properties or len(message.payload) > _CHEAP_BYTES_MAX
         data = record_of(message).SerializeToString() if is_costly else b""
         live = LiveMessage(self._spaces[message.qos > 0], message.topic, data, message)
-        live.on_pause = self._pause
         self._storing.append((stored, live, result))
         if self._wide:
             self._send_ahead()
@@ -389,7 +389,7 @@ class MqttPublisher(OrderedPublisher):
             sent: asyncio.Future[int] = self._loop.create_future()
             self._ahead.append(sent)
             live.data = live.data or record_of(live.derived).SerializeToString()
-            self._router.live.publish(live, partial(self._confirm, sent))
+            self._router.live.publish(live, partial(_finish, sent))
 
     def _fan_out(self, _stored: object = None) -> None:
         """Sends the messages whose copies are stored, up to the first one that still waits."""
@@ -424,22 +424,28 @@ class MqttPublisher(OrderedPublisher):
             if not copies:
                 live.on_unmatched = self._core.copies.unroutable.in_mqtt
             if is_above_qos_0 or fan_out.is_behind(live.space):
-                fan_out.publish(live, partial(self._confirm, result))
+                self._count_until_answered(result, len(live.data) + REQUEST_BYTES)
+                fan_out.publish(live, partial(_finish, result))
             else:
                 fan_out.publish(live)
-                self._confirm(result, 0)
+                _finish(result, 0)
         if self._wide:
             self._send_ahead()
 
-    def _pause(self, pause_ms: int) -> None:
-        self._pauses.begin(self, pause_ms)
+    def _count_until_answered(self, result: asyncio.Future[int], size: int) -> None:
+        """Lets flow control count a message for connected clients, which may not be stored."""
 
-    def _confirm(self, result: asyncio.Future[int], deliveries: int) -> None:
-        """Completes a message after the pause that connected clients have asked for, if any."""
-        if self in self._pauses.slowed:
-            self._pauses.delay([self], inf, partial(_finish, result), deliveries)
-        elif not result.done():
-            result.set_result(deliveries)
+        def release(_result: object) -> None:
+            self._unanswered_bytes -= size
+            self._released.set()
+
+        self._unanswered_bytes += size
+        self._window.adjust(self._unanswered_bytes, self._path)
+        result.add_done_callback(release)
+
+    def _path(self) -> Iterator[int]:
+        yield from super()._path()
+        yield from self._router.live.linked_nodes()
 
     def _retry_fan_out(self) -> None:
         self._awaits_live_room = False

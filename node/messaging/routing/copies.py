@@ -36,7 +36,6 @@ from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.batcher import BATCH_BYTES_MAX
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.group_batcher import GroupCopies, Lane
-from node.log.produce.pauses import Paused
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES, Outcome
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_queues import no_room
@@ -286,7 +285,7 @@ class CopySender:
         self._catalog = catalog
         self._publisher = publisher
         self.shares = publisher.shares
-        self.pauses = publisher.pauses
+        self.flow = publisher.flow
         self.group_requests = publisher.groups.requests
         self.withdraw = publisher.withdraw  # This takes a sequence.
         self.link_room = transient.room  # This waits for the links to transient queues.
@@ -524,13 +523,6 @@ class CopySender:
         routes = {message.route: None for message in messages}
         ids = {topic_id: None for route in routes for topic_id in route.topic_ids}
         return [topic for topic in map(self._catalog.topic_by_id, ids) if topic is not None]
-
-    def destinations_of(self, messages: Sequence[RoutedMessage]) -> dict[str, Paused]:
-        """Returns the messages' topics and the tokens of their transient queues, by storage id."""
-        routes = {message.route: None for message in messages}
-        tokens = {target.storage_id: target.token for route in routes for target in route.targets}
-        topics = {topic.topic_id: topic for topic in self.topics_of(messages)}
-        return {**topics, **tokens}
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
         return self._transient.has_room and self._publisher.has_room(topics)

@@ -9,21 +9,20 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from math import inf
 from typing import Any
 
 from cluster.loop_pass import Stage, running_pass
 from node.base.progress import Progress
-from node.log.produce.pauses import Paused
+from node.log.produce.flow_control import REQUEST_BYTES, PublishWindow
 from node.messaging.routing.copies import (
-    COPY_BYTES,
     CopySequence,
     Failures,
     RefusalListener,
     RoutedMessage,
 )
+from node.messaging.routing.router import Route
 from node.messaging.routing.service import RoutingCore
 
 # How long a sender without a deadline waits for a leader. An election must not fail a message.
@@ -41,7 +40,8 @@ class OrderedPublisher(ABC):
     """Collects the messages of one iteration of the event loop, and submits them together.
 
     `add` never refuses, so a sender awaits `room` unless `has_room` is true. `user` is the
-    restricted user whose share of the node's memory the messages count toward.
+    restricted user whose share of the node's memory the messages count toward. `sent` is for flow
+    control; see `PublishWindow`.
     """
 
     # This gets the tag of each `add` in a batch, and the result of each message, in their order.
@@ -52,6 +52,7 @@ class OrderedPublisher(ABC):
         self,
         core: RoutingCore,
         user: str,
+        sent: Callable[[], int],
         on_refusal: RefusalListener | None = None,
         *,
         is_withdrawable: bool = False,
@@ -71,9 +72,9 @@ class OrderedPublisher(ABC):
             is_withdrawable=is_withdrawable,
         )
         self._held_bytes = 0
-        self._pauses = core.copies.pauses
-        self._destinations: dict[str, Paused] = {}  # of the latest batch during any pause
-        self._unanswered_bytes = 0  # of all submitted batches
+        self._window = PublishWindow(core.copies.flow, sent)
+        self._unanswered_bytes = 0  # as the window counts them, without the current batch
+        self._last_route: Route | None = None
         self._released = asyncio.Event()
 
     def add(self, messages: Sequence[RoutedMessage], tag: object) -> None:
@@ -85,23 +86,24 @@ class OrderedPublisher(ABC):
         self._tags.append(tag)
         for route, data, _ in messages:
             self._batch_bytes += len(data) + _EXTRA_COPY_BYTES * route.extra_copies
-        if len(self.batch) >= _BATCH_MESSAGES_MAX or self._batch_bytes >= _BATCH_BYTES_MAX:
+        count = len(self.batch)
+        is_full = count >= _BATCH_MESSAGES_MAX or self._batch_bytes >= _BATCH_BYTES_MAX
+        size = self._batch_bytes + count * REQUEST_BYTES
+        if is_full or self._unanswered_bytes + size >= self._window.limit_bytes:
             self.flush()
 
     def flush(self) -> None:
         """Submits the current batch now."""
         if messages := self.batch:
-            size = self._batch_bytes + COPY_BYTES * len(messages)
+            size = self._batch_bytes + len(messages) * REQUEST_BYTES
             self._unanswered_bytes += size
+            self._last_route = messages[-1].route
             done = partial(self._answer, self._batch_number, self._tags, size)
-            if self._pauses.slowed:
-                self._destinations = self._core.copies.destinations_of(messages)
-                if self._unanswered_bytes - size < HELD_BYTES_MAX:
-                    done = partial(self._answer_after_pause, self._destinations.values(), done)
             self.batch = []
             self._tags = []
             self._batch_bytes = 0
             self.submit(messages, done)
+            self._window.adjust(self._unanswered_bytes, self._path)
 
     @abstractmethod
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
@@ -113,26 +115,26 @@ class OrderedPublisher(ABC):
         copies = self._core.copies
         return (
             self._held_bytes < HELD_BYTES_MAX
+            and self._window.admits(self._unanswered_bytes)
             and (not self._user or copies.shares.fits(self._user))
             and copies.has_room(self._sequence.last_topics)
         )
 
     async def room(self) -> None:
         copies = self._core.copies
-        while self._held_bytes >= HELD_BYTES_MAX:
+        while self._held_bytes >= HELD_BYTES_MAX or not self._window.admits(self._unanswered_bytes):
             self._released.clear()
             await self._released.wait()
         while self._user and not copies.shares.fits(self._user):
             await copies.shares.given()
         await copies.room(self._sequence.last_topics)
 
-    def _answer_after_pause(
-        self, topics: Iterable[Paused], done: Callable[[Failures], None], failures: Failures
-    ) -> None:
-        if any(failures):
-            done(failures)  # The sender may have to stop before it stores later messages.
-        else:
-            self._pauses.delay(topics, inf, done, failures)
+    def _path(self) -> Iterator[int]:
+        """Yields the nodes that store the latest messages."""
+        for topic in self._sequence.last_topics:
+            yield from self._core.copies.flow.leaders(topic.group_ids)
+        if self._last_route is not None:
+            yield from (target.node_id for target in self._last_route.targets)
 
     def _answer(self, number: int, tags: list[Any], size: int, failures: Failures) -> None:
         self._unanswered_bytes -= size

@@ -67,7 +67,6 @@ class TransactionService:
             produce=produce,
             groups=copies.group_requests,
             transient=TransientCopies(router.catalog, coordinators, copies, prepared, tasks),
-            wall_ms=cluster.platform.clock.wall_ms,
             counters=counters,
             tasks=tasks,
         )

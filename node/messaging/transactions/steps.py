@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -43,7 +43,6 @@ from node.partition.commands import TransactionRef
 from node.partition.coordinator import rows
 from node.store.metadata.objects.schedule_sessions import may_be_awaited
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.topics.model import Topic
 from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import transactions_pb2 as pb
@@ -54,7 +53,6 @@ TIMEOUT_MS_MAX = 3_600_000
 # The limits of the steps that one node runs at a time.
 RUNNING_BYTES_MAX = 256 << 20
 RUNNING_STEPS_MAX = 10_000
-_PACED_SHARE = 0.25  # An open transaction is slowed only in this first part of its timeout.
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 _BATCH_NUMBER_BITS = 32  # A batch's number has its step above these bits.
 
@@ -85,7 +83,6 @@ class StepRunner:
     groups: GroupRequests
     transient: TransientCopies
     unroutable: UnroutableMessages
-    wall_ms: Callable[[], int]
     counters: NodeCounters
     tasks: TaskGroup
 
@@ -102,10 +99,9 @@ class StepRunner:
         *,
         drops_refused: bool = False,
         planned: Sequence[PlannedBatch] = (),
-        is_paced: bool = False,
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
-        RequestRefused as Transact describes. If it `is_paced`, flow control delays the answer."""
+        RequestRefused as Transact describes."""
         command = self.coordinators.command(caller)
         command.client.number = step.number
         if step.HasField("producer"):
@@ -136,7 +132,6 @@ class StepRunner:
         command.begin_step.CopyFrom(begin)
         self._admit(work)
         self._count_routed(messages)
-        paced_topics = work.written_topics() if is_paced else []
         task = self.tasks.start(self._run(command, work, deadline), name="transaction step")
         size = work.held_bytes
         self._budget.take(size)
@@ -147,22 +142,7 @@ class StepRunner:
         result = task.result()
         if isinstance(result, errors.Error):
             raise RequestRefused.from_error(result)
-        await self.pace(paced_topics, result, deadline)
         return _response(result)
-
-    async def pace(
-        self, topics: Iterable[Topic], transaction: own.CoordinatedTransaction, deadline: Deadline
-    ) -> None:
-        """Waits while flow control pauses the publishers of the topics."""
-        pauses = self.produce.node.pauses
-        if not pauses.slowed:
-            return
-        answer_by = deadline.at
-        if transaction.state == rows.OPEN:
-            age_ms = max(0, self.wall_ms() - transaction.started_ms)
-            spare_s = (_PACED_SHARE * transaction.timeout_ms - age_ms) / 1000
-            answer_by = min(answer_by, asyncio.get_running_loop().time() + spare_s)
-        await pauses.wait(topics, answer_by)
 
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more steps, and lets the running ones finish."""

@@ -128,9 +128,6 @@ class StepWork:
                 PlannedBatch(topic, share.partition, share.batch, is_keyed=True, is_copy=is_copy)
             )
 
-    def written_topics(self) -> list[Topic]:
-        return [work.batches[0].topic for work in self.partitions.values() if work.batches]
-
     def phases(self) -> list[dict[int, PartitionWork]]:
         """Returns the work as one phase, or as two if the inputs must precede the batches."""
         parts = self.partitions.items()

@@ -265,8 +265,6 @@ class ChannelPublishing:
             await self._commit_atomically(messages, return_frames)
         else:
             await self._commit_in_parts(messages, return_frames)
-        if self._publisher is not None:
-            await self._publisher.pause_after_commit(messages)
         self._channel.send_method(m.TxCommitOk())
 
     async def _commit_atomically(self, messages: list[RoutedMessage], return_frames: bytes) -> None:

@@ -20,6 +20,7 @@ from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
 from node.api.admin.connections.calls import NAME_LENGTH_MAX, ClientActivity, client_text
 from node.api.auth.quotas import Traffic
+from node.api.topics.publishing import REQUEST_BYTES
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
@@ -68,8 +69,7 @@ class KafkaConnection(PipelinedConnection):
         self._counted = server.counted
         self._work = server.node.api.work
         self._sasl = SaslRequests(self.login)
-        # Delayed responses hardly slow a long pipeline, so its requests then run one at a time.
-        self._is_slowed = False
+        self._window = server.node.api.publisher.new_window(self.activity)
         self.expect_login(LOGIN_S_MAX)
 
     def start_requests(self) -> bool:
@@ -80,6 +80,14 @@ class KafkaConnection(PipelinedConnection):
             self.log_closing(str(error))
             self.intake.discard()
             return False
+
+    def admits(self, traffic: Traffic | None, size: int) -> bool:
+        if traffic is Traffic.PRODUCE and not self._window.admits(self._unanswered_bytes()):
+            return False
+        return super().admits(traffic, size)
+
+    def _unanswered_bytes(self) -> int:
+        return self._in_flight_bytes + len(self._exchanges) * REQUEST_BYTES
 
     def on_revoked(self, why: str) -> None:
         self.abort("its credentials are no longer valid")
@@ -133,9 +141,11 @@ class KafkaConnection(PipelinedConnection):
                 route = request.route
                 elements = elements + request.elements
                 # Later requests would overtake one that is still being decoded.
-                overlaps = route.overlaps and not request.is_long and not self._is_slowed
+                overlaps = route.overlaps and not request.is_long
                 exchange = Exchange(size, traffic, overlaps, route.cancels_on_close)
                 self.run(exchange, self._serve, request)
+                if traffic is Traffic.PRODUCE:  # Clients send to the leader, so the path ends here.
+                    self._window.adjust(self._unanswered_bytes(), path=tuple)
         return False
 
     async def _log_in_without_sasl(self, exchange: Exchange, route: KafkaRoute) -> None:
@@ -166,7 +176,6 @@ class KafkaConnection(PipelinedConnection):
         try:
             body = await self._work.run(long_body(request)) if request.is_long else request.body
             response = await self._handler(route)(call, body)
-            self._is_slowed = call.is_slowed
             if route.request in MEMBER_REQUESTS:
                 note_membership(self.activity, body, response)
             elif route.request is ApiVersionsRequest:

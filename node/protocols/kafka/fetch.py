@@ -231,7 +231,6 @@ class KafkaFetch(KafkaModule):
         )
         ready = [partition for partition in served if partition.offset < partition.readable_end]
         if ready:
-            begun_at = asyncio.get_running_loop().time()
             is_local = all(partition.local for partition in ready)
             async with self._filling if is_local else self._relaying:
                 bytes_max = _TIGHT_BYTES_MAX if self._sending.is_tight else RESPONSE_BYTES_MAX
@@ -245,11 +244,6 @@ class KafkaFetch(KafkaModule):
                         batches[partition] = await self._fill(
                             call, partition, wanted.partition_max_bytes, budget
                         )
-            waited_s = asyncio.get_running_loop().time() - begun_at
-            for position, partition in fetch.active.items():
-                if batches.get(partition):
-                    _, wanted = fetch.asked[position]
-                    self._log.control_flow(partition, wanted.fetch_offset, waited_s, call.context)
         if request.rack_id:
             lost = [
                 partition

@@ -199,12 +199,7 @@ class KafkaProduce(KafkaModule):
         must_exist = call.version < _FIRST_ENLISTING_VERSION
         try:
             transaction = await self._transactions.join(
-                transactional_id,
-                producer,
-                names,
-                call.context,
-                must_exist=must_exist,
-                is_paced=True,
+                transactional_id, producer, names, call.context, must_exist=must_exist
             )
         except RequestRefused as refused:
             why = _not_enlisted(refused)
@@ -234,7 +229,6 @@ class KafkaProduce(KafkaModule):
             raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
         name, partition = pending.key
         pending.target = target = await self._log.target(topic_name(name), partition, call.context)
-        call.is_slowed |= target.is_slowed
         if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and call.version < _FIRST_ZSTD_VERSION:
             text = f"zstd needs version {_FIRST_ZSTD_VERSION} of Produce"
             raise KafkaRefused(KafkaCode.UNSUPPORTED_COMPRESSION_TYPE, text)

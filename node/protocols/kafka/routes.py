@@ -40,7 +40,6 @@ class KafkaCall:
     throttle_ms: Callable[[], int]
     is_congested: Callable[[], bool] = lambda: False  # whether records must be held back
     first_error: KafkaCode = KafkaCode.NONE
-    is_slowed: bool = False  # It has produced to a topic that is under flow control.
     _unpaced_rows: int = 0
 
     def fail(self, why: KafkaCode | RequestRefused) -> KafkaCode:

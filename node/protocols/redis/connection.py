@@ -14,10 +14,12 @@ import asyncio
 from collections import deque
 from collections.abc import Coroutine, Iterator, Sequence
 from itertools import islice
+from math import ceil
 from typing import Any
 
 from node.api.admin.connections.model import ConsumerState
 from node.api.auth.credentials import Credentials
+from node.api.topics.publishing import REQUEST_BYTES
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import enable_keepalive
@@ -85,6 +87,7 @@ class RedisConnection(ClientConnection):
         self._further_adds = 0  # XADDs in flight beyond the first of each batch
         # The XADD requests of each pending reply, to be repeated if their stream has expired.
         self._adds: dict[asyncio.Future[Reply], list[list[bytes]]] = {}
+        self._window = server.node.api.publisher.new_window(self.activity)
         self._has_eof = False
         self.expect_login(LOGIN_S_MAX)
 
@@ -248,21 +251,35 @@ class RedisConnection(ClientConnection):
             and bool(self.session.writers)
         )
 
+    def _room_for_adds(self) -> int:
+        """Returns how many further XADDs may be in flight."""
+        adds = len(self._replies) + self._further_adds
+        if not self._window.admits(adds * REQUEST_BYTES):
+            return 0
+        return ceil(min(ADDS_IN_FLIGHT_MAX, self._window.limit_bytes / REQUEST_BYTES)) - adds
+
+    def _note_adds(self, reply: asyncio.Future[Reply], requests: list[list[bytes]]) -> None:
+        """Follows the start of one or more XADDs."""
+        self._adds[reply] = requests
+        self._further_adds += len(requests) - 1
+        self._window.adjust((len(self._replies) + self._further_adds) * REQUEST_BYTES, self._path)
+
+    def _path(self) -> Iterator[int]:
+        group_ids = (writer.group_id for writer in self.session.writers.values())
+        return self.server.node.api.publisher.leaders(group_ids)
+
     def _start_batch(self) -> int:
         """Starts several XADDs as one, and returns their number, or 0 if it cannot."""
         ready = self._commands.ready
         if not self._continues_xadds(ready[0]):
             return 0
-        if len(self._replies) + self._further_adds + len(ready) > ADDS_IN_FLIGHT_MAX:
-            return 0
-        batch = start_batch(self.session, ready)
+        batch = start_batch(self.session, ready, self._room_for_adds())
         if batch is None:
             return 0
         count, future = batch
-        self._adds[future] = [ready.popleft() for _ in range(count)]
         self.session.last_command = "xadd"
-        self._further_adds += count - 1
         self._expect(self._xadd, future)
+        self._note_adds(future, [ready.popleft() for _ in range(count)])
         return count
 
     def _start(self, request: list[bytes]) -> bool:
@@ -308,7 +325,7 @@ class RedisConnection(ClientConnection):
         return True
 
     def _start_xadd(self, request: list[bytes]) -> bool:
-        if len(self._replies) + self._further_adds >= ADDS_IN_FLIGHT_MAX:
+        if self._room_for_adds() <= 0:
             return False
         try:
             future = start_xadd(self.session, request[1:])
@@ -323,7 +340,7 @@ class RedisConnection(ClientConnection):
             self._hold(request)
             queueing = self._queue_xadd(request, overlaps=bool(self._replies))
             self._start_task(self._xadd, queueing, is_exclusive=True)
-        self._adds[self._replies[-1]] = [request]
+        self._note_adds(self._replies[-1], [request])
         return True
 
     def _start_publish(self, command: Command, request: list[bytes]) -> bool:

@@ -53,7 +53,7 @@ class BatchReplies(list[Reply]):
 
 
 def start_batch(
-    session: Session, requests: Sequence[list[bytes]]
+    session: Session, requests: Sequence[list[bytes]], count_max: int
 ) -> tuple[int, asyncio.Future[Reply]] | None:
     """Queues the leading `XADD key * field value ...` requests for one key as one batch.
 
@@ -63,10 +63,10 @@ def start_batch(
     writer = session.writers.get(head[1]) if head[2:] == [b"*"] else None
     if writer is None or not writer.takes_batches:
         return None
-    entries = []
+    entries: list[list[bytes]] = []
     for request in requests:
         has_field_pairs = len(request) >= 5 and len(request) % 2 == 1
-        if request[:3] != head or not has_field_pairs:
+        if request[:3] != head or not has_field_pairs or len(entries) >= count_max:
             break
         entries.append(request[3:])
     if len(entries) < 2:

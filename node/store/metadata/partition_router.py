@@ -80,6 +80,7 @@ class PartitionRouter:
         self.catalog = catalog
         self.node_id = cluster.node_id
         self.running_clock = cluster.running_clock
+        self.load = cluster.load
         self._cluster = cluster
         self._replicas = replicas
         self.attention = replicas.attention

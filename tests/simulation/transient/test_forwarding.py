@@ -50,7 +50,6 @@ def test_a_repeated_or_overtaken_request_enqueues_nothing():
         enqueued = []
         receiver = ForwardingReceiver(
             lambda _token, data, _transaction: enqueued.append(data),
-            lambda _token: 0,
             RecordingHost().spill,
         )
         for sender, sequence in ((b"a", 1), (b"a", 1), (b"a", 3), (b"b", 1), (b"a", 2)):

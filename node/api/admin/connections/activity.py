@@ -89,8 +89,6 @@ class ClientActivity:
     received_bytes: int = 0
     sent_bytes: int = 0
     streams: dict[OpenStream, None] = field(default_factory=dict)
-    # The `storage_id` of the queue of each attached consumer that sends acknowledgements.
-    acknowledged_queues: dict[object, str] = field(default_factory=dict)
     groups: dict[str, str] = field(default_factory=dict)  # The values are member ids.
     # The least recently used source comes first.
     sources: dict[tuple[str, str], PolledSource] = field(default_factory=dict)
@@ -110,6 +108,11 @@ class ClientActivity:
             # one.
             span = delivery.next_offset - delivery.base_offset
             self.delivered += span if is_dense(batch, span) else len(offset_deltas_of(batch))
+
+    def net_published(self) -> int:
+        """Returns the count that flow control limits. It omits one message for each delivery, as
+        slowing a client that publishes what it consumes would only hold up its acknowledgements."""
+        return self.published - self.delivered
 
     def stored(self, response: wire.ProduceResponse) -> None:
         self.published += response.record_count

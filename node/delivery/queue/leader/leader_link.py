@@ -104,8 +104,6 @@ class LeaderLink:
                     attached.consumer.allow(request.allow)
                     attached.leader.reserves.spend_credit(attached.consumer)
                     attached.leader.lifetime.renew()
-                    if request.allow.waited_us and not attached.leader.has_ended:
-                        attached.leader.flow.committed(attached.consumer, request.allow.waited_us)
             case "presence":
                 self._report_presence(request.presence.partition, request.presence)
             case "detach":

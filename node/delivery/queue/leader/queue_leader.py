@@ -20,10 +20,10 @@ from typing import NamedTuple
 from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
+from cluster.load import LoadMeter
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused
 from node.delivery.liveness.timeouts import ConsumerTimeouts
-from node.delivery.queue.flow_control import QueueFlowControl
 from node.delivery.queue.leader.activity import ActivityMeter
 from node.delivery.queue.leader.consumer_table import ConsumerTable
 from node.delivery.queue.leader.context import QueueContext
@@ -45,7 +45,6 @@ from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.scheduler import LeaseScheduler
 from node.log.partition_growth.order import GrowthOrder, QueueHold
 from node.log.produce.overflow import Overflow
-from node.log.produce.pauses import LaggingQueues
 from node.partition.commands import Append, Stamp
 from node.partition.queues.queue import Queue
 from node.partition.queues.update import QueueUpdate
@@ -75,7 +74,7 @@ class DispatcherContext(NamedTuple):
     interruptions: Interruptions
     timeouts: ConsumerTimeouts
     on_waiting_rows: Callable[[LocalReplica, Queue], None]  # after an update that leaves some
-    lagging: LaggingQueues
+    load: LoadMeter
 
 
 class _UpdateScope(Enum):
@@ -113,6 +112,7 @@ class QueueLeader:
         self.has_ended = False  # Leadership was lost, or the subscription was deleted.
         self._synced_below = queue.next_id  # Rows with lower ids have been processed.
         self._update_scope = _UpdateScope.ALL  # of the latest update
+        self._counted_records = 0  # the granted records that `node.load` knows of
 
         # All other parts use these.
         self.consumers = ConsumerTable(queue)
@@ -127,7 +127,6 @@ class QueueLeader:
         # These follow the queue as a whole.
         self.supply = SupplyReporter(context)
         self.activity = ActivityMeter(context)
-        self.flow = QueueFlowControl(context, node.lagging, local.group_id)
         self.dead_letters = DeadLetterProgress(context)
         self.idle_mark = QueueIdleMark(local, queue.number)
         self.lifetime = QueueLifetime(context, self.dead_letters, self.idle_mark)
@@ -204,8 +203,6 @@ class QueueLeader:
             return self.settlements.add(request, None)
         outcomes = self.settlements.add(request, consumer if renews_credit else None)
         is_caught_up = self.scheduler.is_caught_up
-        if self.flow.is_active or self.scheduler.supply.records or consumer.selector:
-            self.flow.acknowledged(consumer, request, outcomes)
         if is_caught_up and may_defer and self._can_spare_credit(consumer, renews_credit):
             self.defer(outcomes)
         elif not renews_credit:
@@ -426,6 +423,19 @@ class QueueLeader:
         self.sync_from_state()
         self.reserves.update_ended(is_applied=True)
         self.sessions.review_affected()
+        granted_records = self.consumers.selector.granted_records
+        if granted_records > self._counted_records:
+            self.count_delivered(granted_records - self._counted_records)
+            self._counted_records = granted_records
+
+    def count_delivered(self, records: int) -> None:
+        """Adds a delivery to the node's load."""
+        if self.consumers:
+            ready = self.scheduler.supply.records
+        else:  # Without an attached consumer, the scheduler does not count new records.
+            backlog = self.queue.backlog_records(self.local.store.machine.stable_offset)
+            ready = backlog - self.queue.waiting.records + self.scheduler.backlog.ready.records
+        self.node.load.delivered(self, records, has_backlog=ready > 0)
 
     def update_failed(self, index: int) -> None:
         """Discards an update that was not proposed at `index`. The next update repeats its work."""
@@ -445,7 +455,6 @@ class QueueLeader:
         self.sessions.closings.end(error)
         self.dead_letters.end()
         self.reserves.end()
-        self.flow.end()
         self.registered_pulls.end(partial(self.settlements.add, renews=None))
         self.supply.end(refusal)
         for consumer in self.consumers:

@@ -34,7 +34,6 @@ from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLead
 from node.delivery.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.log.partition_growth.order import GrowthOrder
 from node.log.produce.overflow import Overflow
-from node.log.produce.pauses import LaggingQueues
 from node.log.queue_opening import due_opening, due_shared_expiries
 from node.partition.commands import Append
 from node.partition.queues.queue import Queue
@@ -71,7 +70,6 @@ class DispatcherRegistry:
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
         self.timeouts = ConsumerTimeouts()
-        self.lagging: LaggingQueues = {}
         self._context = DispatcherContext(
             settings_of,
             router.catalog,
@@ -85,7 +83,7 @@ class DispatcherRegistry:
             Interruptions(router),
             self.timeouts,
             self._upgrade_if_due,
-            self.lagging,
+            router.load,
         )
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group

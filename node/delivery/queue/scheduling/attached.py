@@ -84,10 +84,6 @@ class _Pace:
 
     sent_at = 0.0  # the loop time of its latest delivery
     prompt_acks = 0  # in a row
-    # See QueueFlowControl.
-    starved_until = 0.0
-    waited_us = 0  # the total that its node reported at the loop time `reported_at`
-    reported_at = 0.0
 
 
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:

@@ -350,7 +350,6 @@ class QueueFetcher:
             records_max=claims.records[source] + claims.unclaimed // partitions,
             bytes_max=max(1, min(limits.bytes_max, ANSWER_BYTES_MAX) // partitions),
             omits_receipts=True,
-            connection=self._prefix,
             is_offered=reason is _PullReason.REPORTED,
             is_direct=reason is _PullReason.UNREPORTED,
         )

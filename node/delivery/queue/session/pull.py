@@ -162,7 +162,6 @@ class PullService:
         pull: pb.PullRequest,
         session_id: str,
         call: Call,
-        connection_id: str,
     ) -> wire.PullResponse:
         """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
         if the request is invalid or no partition answers, and NODE_DRAINING instead of waiting on a
@@ -173,8 +172,6 @@ class PullService:
         if pull.selector:
             check_selector("selector", pull.selector)
             await self.router.ensure_cluster_version(features.SELECTORS)
-        elif connection_id:
-            request.connection = f"{self.router.node_id}/{connection_id}"
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
@@ -465,7 +462,6 @@ class PullService:
         self, local: LocalReplica, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
         """Attaches the pull as a consumer for as long as it takes to lease it records."""
-        begun_at = asyncio.get_running_loop().time()
         session_id = request.consumer.session_id
         _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         leader.lifetime.pull_count += 1
@@ -505,8 +501,6 @@ class PullService:
             await _extend(leader, (one.lease_id for one in answer.deliveries), EXPIRE_NOW)
             for delivery in answer.deliveries:
                 delivery.lease_expires_at_ms = local.store.machine.wall_time_ms
-        elif request.connection and not leader.has_ended:
-            leader.flow.pulled(request.connection, _count_leased(leader, answer), begun_at)
         return answer
 
     async def _abandon_here(
@@ -595,11 +589,6 @@ async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) 
     outcomes = leader.settle(own.SettleRequest(extended=extended))
     leader.wake()
     await outcomes
-
-
-def _count_leased(leader: QueueLeader, answer: own.PullPartitionResponse) -> int:
-    leases = (leader.queue.leases.get(delivery.lease_id) for delivery in answer.deliveries)
-    return sum(lease.bits.bit_count() for lease in leases if lease is not None)
 
 
 def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsumer:

@@ -65,7 +65,6 @@ class CreditWindow:
 
     def __post_init__(self) -> None:
         self.credits: dict[int, PartitionCredit] = {}
-        self.waited_us = 0  # A shared session sets this field of its Allows.
         self._isolations = 0  # leaders that have reduced the window to one record
         self._unreported = set(self.may_hold)
         self._lost: dict[int, PartitionCredit] = {}  # see `leader_lost`
@@ -184,7 +183,6 @@ class CreditWindow:
             number=credit.number,
             isolation=credit.confirmed_isolation,
             volunteers=volunteers,
-            waited_us=self.waited_us,
         )
         self.send(allow)
 

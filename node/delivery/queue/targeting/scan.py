@@ -99,14 +99,6 @@ class SelectorScan:
     def is_complete(self) -> bool:
         return self.position >= self._available.end and self.unexamined.head() is None
 
-    @property
-    def next_offset(self) -> int:
-        """The offset of the next record to lease or to evaluate."""
-        if head := self.matches.head() or self.unexamined.head():
-            _, offset, _ = head
-            return offset
-        return self.position
-
     def is_certain(self, head: Head) -> bool:
         """Returns whether no record that has yet to be evaluated comes before this one."""
         unexamined = self.unexamined.head()

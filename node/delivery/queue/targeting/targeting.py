@@ -369,12 +369,6 @@ class Targeting:
             consumer.credit_changed(consumer)
         self._offered = offered
 
-    def is_behind(self, scan: SelectorScan) -> bool:
-        """Returns whether the scan's consumers lacked credit for its matches, or it lacked time."""
-        if self.is_searching and scan.has_work:
-            return True
-        return any(consumer.rotation.has_offer for consumer in scan.consumers)
-
     def is_exhausted(self, scan: SelectorScan) -> bool:
         """Returns whether the scan has seen all records that there are now."""
         is_classified = self.queue.cursor >= self.reader.store.machine.stable_offset

@@ -67,7 +67,6 @@ class SessionCalls:
             self._change,
             changes=True,
             relays=True,
-            edits_request=True,
             run_parked=self._close_parked,
         )
         self.stage = router.offer("mqtt.session.stage", self._stage, changes=True, relays=True)
@@ -161,7 +160,6 @@ class SessionCalls:
         # After a node's death, many clients are back before their old connections are reported.
         is_obsolete = change.abandon and change.epoch < local.store.machine.mqtt.state.epoch
         if not is_obsolete:
-            self._leader.control_flow(local, change)
             store = defer_change if change.may_defer else propose_change
             await store(local, change)
             self._leader.follow(local)

@@ -30,7 +30,6 @@ from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.flow_control import waiting_weight
 from node.messaging.mqtt.message import MqttMessage, is_topic_name, message_of
 from node.messaging.mqtt.sessions.calls import SessionContext
 from node.messaging.mqtt.sessions.feed import RecordFeed, buffered_size
@@ -42,7 +41,6 @@ from quorumq.v1.records_pb2 import Record
 IN_FLIGHT_MAX = 1_024
 SPARE_IDS = range(65_536 - IN_FLIGHT_MAX, 65_536)  # for records whose own packet id is in use
 _MESSAGES_PER_TURN = 256
-_WAITS_PER_TURN = 2  # A turn's messages and acknowledgements wait for the event loop as it does.
 _NO_OFFSET = -1  # for a packet id that only awaits PUBCOMP, and whose record is settled
 
 
@@ -104,8 +102,6 @@ class InFlightWindow:
     _maybe_sent_below: int = 0  # A lost connection may have sent lower offsets without a report.
     _is_sending: bool = False  # between `start` and `stop`
     _is_scheduled: bool = False  # A call of `_turn` is due.
-    _has_leftover: bool = False  # The previous turn has left a backlog.
-    _waits_since: float = 0.0  # the loop time since which that backlog has waited for the broker
 
     def __post_init__(self) -> None:
         self.feed = RecordFeed(self.context, self.group_id, self.epoch, self.wake, self.writer.end)
@@ -179,10 +175,7 @@ class InFlightWindow:
     def wake(self) -> None:
         if self._is_sending and not self._is_scheduled:
             self._is_scheduled = True
-            loop = asyncio.get_running_loop()
-            loop.call_soon(self._turn)
-            if self._has_leftover:
-                self._waits_since = self._waits_since or loop.time()
+            asyncio.get_running_loop().call_soon(self._turn)
 
     # --- acknowledgements ------------------------------------------------------------------------
 
@@ -242,11 +235,10 @@ class InFlightWindow:
     def _turn(self) -> None:
         """Sends messages while the client has room, and then lets the feed read more."""
         self._is_scheduled = False
-        if self._waits_since and self.feed.records:
-            self._report_waiting()
         records = self.feed.records
         room = self.receiver.room
         now_ms = self.context.wall_ms()
+        unsent = len(records)
         for _ in range(_MESSAGES_PER_TURN):
             if not self._is_sending:
                 return
@@ -266,18 +258,9 @@ class InFlightWindow:
             self.wake()
         if not self._waiting:
             self._waiting = None  # An empty deque takes 760 bytes.
+        if sent := unsent - len(records):
+            self.context.router.load.delivered(self, sent, has_backlog=not self.feed.is_drained)
         self.feed.refill(max(0, min(room(), IN_FLIGHT_MAX - len(self._flights))))
-        self._has_leftover = not self.feed.is_drained
-        if not self._has_leftover:
-            self._waits_since = 0.0
-
-    def _report_waiting(self) -> None:
-        """Counts the time for which the client's room has awaited this turn, or a fetch."""
-        waited_s = asyncio.get_running_loop().time() - self._waits_since
-        self._waits_since = 0.0
-        if waited_s and not self._waiting and (room := self.receiver.room()) > 0:
-            weight = waiting_weight(room, len(self._flights))
-            self.writer.later().waited_s += _WAITS_PER_TURN * weight * waited_s
 
     def _take_next(self, now_ms: int) -> bool:
         """Gives the next record its packet id. Returns False if it has to wait."""

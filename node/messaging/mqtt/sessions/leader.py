@@ -27,9 +27,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S, SLOW_RETRY_S
 from node.base.records.sparse import offset_deltas_of
 from node.base.rpc.errors import RequestRefused, of_reply
-from node.log.produce.pauses import LaggingQueues
 from node.log.read.local import Cursor, LocalSource
-from node.messaging.mqtt.sessions.flow_control import SessionFlowControl
 from node.messaging.mqtt.sessions.names import serves_mqtt
 from node.partition.commands import ChangeMqttSession, CommandRefused
 from node.partition.mqtt_session import CONNECTED, ENDED, OFFLINE
@@ -99,7 +97,6 @@ class _LedSession:
     listener: Callable[[], None] = lambda: None
     timer: asyncio.TimerHandle | None = None
     timer_at: float = 0.0
-    flow: SessionFlowControl | None = None  # once its client has had to wait
     epoch: int = 0  # identifies the connection, which the fields below describe
     sent_end: int = 0  # The node has the records below this offset, or will fetch them.
     is_paused: bool = False  # The node is going to fetch.
@@ -117,12 +114,10 @@ class SessionLeader:
         router: PartitionRouter,
         delete: Callable[[int, str], Awaitable[None]],
         tasks: TaskGroup,
-        lagging: LaggingQueues,
     ) -> None:
         self._cluster = cluster
         self._router = router
         self._delete = delete
-        self._lagging = lagging
         self._loop = asyncio.get_running_loop()
         self._led: dict[int, _LedSession] = {}  # by group
         self._pushes = Coalescer[int, _LedSession](tasks, "push to sessions", self._push)  # by node
@@ -155,17 +150,6 @@ class SessionLeader:
     def follow(self, local: LocalReplica) -> None:
         """Begins the duties for a partition that has just become a session."""
         self._find(local.group_id)
-
-    def control_flow(self, local: LocalReplica, change: pb.MqttSessionChange) -> None:
-        """Takes a report before it is logged, and removes the client's waiting time from it."""
-        waited_s = change.waited_us / 1e6
-        change.waited_us = 0
-        if (led := self._led.get(local.group_id)) is None:
-            return
-        if waited_s and led.flow is None:
-            led.flow = SessionFlowControl(local, self._lagging)
-        if led.flow is not None:
-            led.flow.reported(len(change.progress.settled), waited_s)
 
     def fetched(self, local: LocalReplica, end: int, *, has_more: bool) -> None:
         """Notes that the connection is told of the records below `end`."""
@@ -203,8 +187,6 @@ class SessionLeader:
         led.local.store.apply_listeners.remove(led.listener)
         if led.timer is not None:
             led.timer.cancel()
-        if led.flow is not None:
-            led.flow.stop()
         # Reference cycles would keep the partition in memory.
         led.listener = lambda: None
         led.timer = None

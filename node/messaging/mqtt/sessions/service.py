@@ -93,9 +93,7 @@ class PersistentSessions:
         self._delete_unbound = delete_unbound
         self._dead_letter_check = dead_letter_check
         self._events = events
-        self._leader = SessionLeader(
-            cluster, router, self._delete_ended, tasks, publisher.pauses.lagging
-        )
+        self._leader = SessionLeader(cluster, router, self._delete_ended, tasks)
         self._calls = SessionCalls(router, self._leader)
         self._context = SessionContext(
             router, self._calls, publisher, tasks, cluster.time.now_ms, read_ahead

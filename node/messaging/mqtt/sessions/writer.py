@@ -19,13 +19,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from cluster import features
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import RETRY_S
 from node.base.background.weak import ignore
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.delivery.queue.flow_control import BATCH_RECORDS_MIN
 from node.messaging.mqtt.sessions.calls import SessionContext
 from node.v1 import mqtt_sessions_pb2 as pb
 
@@ -52,7 +50,6 @@ class Report:
     received: list[int] = field(default_factory=list)  # PUBLISH
     forgotten: list[int] = field(default_factory=list)  # PUBREL
     closing_expiry_s: int | None = None  # the session's expiry; only the last report has it
-    waited_s: float = 0.0  # how long the client has had room while its backlog waited
     is_urgent: bool = False
     on_stored: list[Callable[[], None]] = field(default_factory=list)
 
@@ -174,12 +171,6 @@ class ProgressWriter:
     async def _store(self, report: Report) -> None:
         self._sequence += 1
         change = pb.MqttSessionChange(epoch=self.epoch, progress=report.encode(self._sequence))
-        if report.waited_s and len(report.settled) >= BATCH_RECORDS_MIN:
-            version = self.context.router.catalog.counters.machine_version
-            change.waited_us = (
-                int(1e6 * report.waited_s) if version >= features.SESSION_WAITS else 0
-            )
-            report.is_urgent = True  # Paused publishers cause no flush that it could share.
         # The lane is a semaphore that limits the concurrent requests of many sessions.
         lane = self.context.call_slots(self.group_id)
         while not self.has_ended:

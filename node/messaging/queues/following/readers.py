@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 
 from cluster.api import ClusterTime
+from cluster.load import LoadMeter
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, wait_at_most
 from node.base.filters.jms_fields import selector_lookup
@@ -27,7 +28,6 @@ from node.delivery.push.source import (
     ReadOnlySource,
     SourcedMessage,
 )
-from node.delivery.stream.flow_control import ReaderMeter, ReaderReports
 from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.service import ReadService
 from node.messaging.queues.following.buffer import CursorBuffer, ReadBatch
@@ -85,15 +85,14 @@ class TopicReaders:
     """
 
     reading: ReadService
-    reports: ReaderReports
+    load: LoadMeter
     catalog: TopicTables
     time: ClusterTime
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
         self._readers: dict[str, dict[TopicReader, None]] = {}  # by topic id
-        # These await their turn, each since the given loop time.
-        self._busy: OrderedDict[TopicCursor, float] = OrderedDict()
+        self._busy: OrderedDict[TopicCursor, None] = OrderedDict()  # These await their turn.
         self.attached: dict[TopicCursor, None] = {}
         # The cursors whose buffers may be truncated, with the least recently active first.
         self.holding: OrderedDict[TopicCursor, None] = OrderedDict()
@@ -122,7 +121,7 @@ class TopicReaders:
 
     def schedule(self, cursor: TopicCursor) -> None:
         """Has `work` called soon. Cursors take turns, so that a wide fan-out stalls nobody."""
-        self._busy.setdefault(cursor, asyncio.get_running_loop().time())
+        self._busy[cursor] = None
         self._request_turn()
 
     async def has_record(self, topic: Topic, offset: int) -> bool:
@@ -149,8 +148,8 @@ class TopicReaders:
         self._is_turn_due = False
         spent_us = 0
         while self._busy and spent_us < _TURN_US:
-            cursor, since = self._busy.popitem(last=False)
-            spent_us += cursor.work(since)
+            cursor, _ = self._busy.popitem(last=False)
+            spent_us += cursor.work()
         if self.holding:
             self._release_memory()
         if self._busy:
@@ -294,8 +293,6 @@ class TopicCursor(ReadOnlySource):
         self._receiver: PushReceiver | None = None
         self._buffer = CursorBuffer(readers.reading.ahead.counters)
         self._replay: Replay | None = None  # while requeued records are being read again
-        self._meter: ReaderMeter | None = None  # once it has had a backlog
-        self._unsettled = 0
 
     async def attach(
         self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
@@ -334,7 +331,6 @@ class TopicCursor(ReadOnlySource):
         headers: bytes = b"",
         on_lost: Callable[[], None] | None = None,
     ) -> None:
-        self._unsettled = max(0, self._unsettled - len(receipts))
         is_requeued = disposition in (Disposition.REQUEUE, Disposition.RETURN)
         if not (is_requeued and self.redelivers) or self._receiver is None:
             return
@@ -392,10 +388,9 @@ class TopicCursor(ReadOnlySource):
         if self._receiver is not None:
             self._receiver.cancelled(why)
 
-    def work(self, since: float) -> int:
-        """Delivers a few records, and returns the estimated microseconds that this took.
-        `since` is the loop time at which it was scheduled."""
-        passed: dict[int, list[int]] = {}  # the offsets by partition
+    def work(self) -> int:
+        """Delivers a few records, and returns the estimated microseconds that this took."""
+        passed = 0
         spent_us = 1
         buffer = self._buffer
         while buffer.batches:
@@ -409,7 +404,7 @@ class TopicCursor(ReadOnlySource):
             offset = batch.offsets[buffer.record_index]
             record = batch.records[buffer.record_index]
             self._pass_record(batch)
-            passed.setdefault(batch.partition, []).append(offset)
+            passed += 1
             count = 1 if self._replay is None else self._replayed(self._replay, batch, offset)
             if not count:
                 spent_us += 1
@@ -418,24 +413,15 @@ class TopicCursor(ReadOnlySource):
             spent_us += examining_us
             if is_wanted:
                 spent_us += _RECORD_US + _HEADER_US * len(record.headers)
-                self._unsettled += not receiver.is_auto_ack
                 receiver.deliver(SourcedMessage(record, count, (batch.partition, offset, count)))
-        if passed and (buffer.batches or self._meter is not None):
-            self._control_flow(passed, since)
+        if passed:
+            self._readers.load.delivered(self, passed, has_backlog=bool(buffer.batches))
         self._readers.holding.pop(self, None)  # Adding it again makes it the most recently active.
         if buffer.batches:
             self._readers.holding[self] = None
         elif self.reader is None and self._receiver is not None and self._receiver.room() > 0:
             self._readers.join(self, self._positions)
         return spent_us
-
-    def _control_flow(self, passed: dict[int, list[int]], since: float) -> None:
-        self._meter = self._meter or self._readers.reports.new_meter()
-        # The topic may have more partitions than when the cursor began.
-        if (topic := self._readers.catalog.topic(self.topic.number)) is not None:
-            for partition, offsets in passed.items():
-                group_id = topic.group_ids[partition]
-                self._meter.sent(group_id, offsets[-1] + 1, len(offsets), self._unsettled, since)
 
     def _replayed(self, replay: Replay, batch: ReadBatch, offset: int) -> int:
         """Returns a record's delivery count, or 0 to skip it. After the last requeued record, the

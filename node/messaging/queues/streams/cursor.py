@@ -69,9 +69,9 @@ class StreamCursor(TopicCursor):
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
 
-    def work(self, since: float) -> int:
+    def work(self) -> int:
         self._has_worked.set()
-        return super().work(since)
+        return super().work()
 
     @property
     def _next_offset(self) -> int:

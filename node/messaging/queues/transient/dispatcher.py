@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from node.delivery.push.flow_control import MemoryFlowControl
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import (
     NO_OPTIONS,
@@ -55,7 +54,6 @@ class MemoryDispatcher:
         self.consumers = ReceiverRotation(is_single_active=settings.config.single_active_consumer)
         # Once this is set, it serves all consumers, and `consumers` only lists them.
         self.targeted: TargetedConsumers | None = None
-        self.flow: MemoryFlowControl | None = None  # once a consumer has had a backlog
         self._settings = settings
         self._host = host
         self._storage = storage
@@ -136,9 +134,7 @@ class MemoryDispatcher:
                     return
                 self.ready.pop()
                 receiver.deliver(self.lease(head, data, is_auto_ack=receiver.is_auto_ack))
-                if self.ready:
-                    self.flow = self.flow or MemoryFlowControl(self.ready)
-                    self.flow.delivered(self._ledger.unsettled)
+                self._host.load.delivered(self, 1, has_backlog=bool(self.ready))
                 continue
             if head.expires_at <= now:
                 reason = pb.DEATH_REASON_EXPIRED

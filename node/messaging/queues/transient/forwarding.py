@@ -13,7 +13,6 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
-from node.log.produce.pauses import PublisherPauses
 from node.messaging.live.link import LINK_BYTES_MAX, LatestAnswers, OrderedLink, Parcel
 from node.messaging.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
 from node.messaging.queues.transient.directory import TransientTarget
@@ -47,13 +46,11 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
         node_id: int,
         cluster: Cluster,
         is_gone: Callable[[TransientTarget], bool],
-        pauses: PublisherPauses,
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
         super().__init__(node_id, cluster, tasks, FORWARD, HOLD_S)
         self._is_gone = is_gone
-        self._pauses = pauses
         self._counters = counters
         self._node_stopped = RequestRefused("OUTCOME_UNKNOWN", "the node stopped")
 
@@ -94,8 +91,6 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
 
     def _answered(self, batch: Sequence[_Copy], response: pb.TransientForwardResponse) -> None:
         self._counters.transient_forwarded_messages += len(batch)
-        for position, pause_ms in sorted(response.pauses_ms.items()):
-            self._pauses.begin(batch[position].target.token, pause_ms)
         refusals = dict(response.refusals)
         for position, copy in enumerate(batch):
             refusal = refusals.get(position)
@@ -128,8 +123,7 @@ class TransientLink(OrderedLink[_Copy, pb.TransientForwardRequest, pb.TransientF
 class ForwardingReceiver:
     """Enqueues what other nodes forward. A repeated request gets its first answer again."""
 
-    def __init__(self, enqueue: Enqueue, charge: Callable[[bytes], int], spill: SpillStore) -> None:
-        self._charge = charge  # This takes a queue's token, and returns a pause in milliseconds.
+    def __init__(self, enqueue: Enqueue, spill: SpillStore) -> None:
         self._enqueue = enqueue
         self._spill = spill
         self._answers = LatestAnswers[pb.TransientForwardResponse]()
@@ -153,8 +147,6 @@ class ForwardingReceiver:
             for token in message.tokens:
                 if (refused := self._enqueue(token, data, transaction)) is not None:
                     response.refusals[position].CopyFrom(refused.error)
-                if pause_ms := self._charge(token):
-                    response.pauses_ms[position] = pause_ms
                 position += 1
         self._answers.remember(request.sender_token, request.sequence, response)
         return response

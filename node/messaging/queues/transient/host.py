@@ -6,6 +6,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Protocol
 
+from cluster.load import LoadMeter
 from cluster.running_clock import Timers
 from node.base.counters import NodeCounters
 from node.messaging.queues.transient.budget import (
@@ -37,6 +38,7 @@ class InMemoryQueueHost(Protocol):
     spill: SpillStore
     counters: NodeCounters
     running_clock: Timers
+    load: LoadMeter
 
     def has_dead_letter_room(self, queue: TransientTarget, route: LetterRoute) -> bool:
         """Returns whether `dead_letter` can accept a message of any size."""

@@ -89,11 +89,6 @@ class QueueIntake:
                 return self._refuse_overflow(record)
         return self._enqueue(record, data, receiver, is_committed)
 
-    def charge(self) -> int:
-        """Returns for how many milliseconds the publisher of a new message pauses."""
-        flow = self._dispatcher.flow
-        return flow.charge() if flow is not None and self._dispatcher.consumers else 0
-
     def _enqueue(
         self, record: Record, data: bytes, receiver: PushReceiver | None, is_committed: bool
     ) -> RequestRefused | None:

@@ -24,7 +24,6 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.memory import MemoryLetters
 from node.log.events.service import EventLog
-from node.log.produce.pauses import PublisherPauses
 from node.messaging.queues.transient import directory
 from node.messaging.queues.transient.budget import TransientBudget
 from node.messaging.queues.transient.directory import TransientDirectory, TransientTarget
@@ -125,7 +124,6 @@ class TransientQueues:
         spill_files: SpillFiles,
         events: EventLog,
         dead_letters: MemoryLetters,
-        pauses: PublisherPauses,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
         self.directory = TransientDirectory(objects.catalog)
@@ -134,11 +132,11 @@ class TransientQueues:
         self.prepared = PreparedCopies(cluster, self.spill, self._is_gone)
         self.counters = counters
         self.running_clock: Timers = cluster.running_clock
+        self.load = cluster.load
         reports = TransientEvents(objects.catalog, events)
         self.report_drop = reports.dropped
         self.report_end = reports.ended
         self._dead_letters = dead_letters
-        self._pauses = pauses
         self._cluster = cluster
         self._router = router
         self._objects = objects
@@ -152,8 +150,7 @@ class TransientQueues:
         self._reaper = TransientReaper(
             cluster, self.directory, self._held, self._close_lost, reports.lost
         )
-        receiver = ForwardingReceiver(self._enqueue, self._charge, self.spill)
-        cluster.calls.serve(FORWARD, receiver.serve)
+        cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
         tasks.start(self._reaper.delete_orphans(), name="transient orphans")
         tasks.start(while_leading(cluster.machine, self._reaper.delete_abandoned), name="reaper")
@@ -184,8 +181,6 @@ class TransientQueues:
         node_id = target.node_id
         if node_id == self._cluster.node_id:
             refused = self._enqueue(target.token, data, transaction)
-            if pause_ms := self._charge(target.token):
-                self._pauses.begin(target.token, pause_ms)
             if self.spill.is_behind:
                 queue = self.held(target.token)
                 if queue and queue.is_spilling:  # A late answer slows the publisher down.
@@ -194,9 +189,7 @@ class TransientQueues:
         if target.is_mailbox and self._is_gone(target):
             return done(None)
         if (link := self._links.get(node_id)) is None:
-            link = TransientLink(
-                node_id, self._cluster, self._is_gone, self._pauses, self.counters, self._tasks
-            )
+            link = TransientLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
             self._links[node_id] = link
         return link.submit(target, data, done, transaction)
 
@@ -391,10 +384,6 @@ class TransientQueues:
         if transaction:
             return self.prepared.add(transaction, queue, data)
         return queue.intake.put(data)
-
-    def _charge(self, token: bytes) -> int:
-        queue = self._held.get(token)
-        return 0 if queue is None else queue.intake.charge()
 
     def _is_gone(self, target: TransientTarget) -> bool:
         if target.is_mailbox:

@@ -287,9 +287,6 @@ class Client:
         self._parts.new_context().client.published += len(messages)
         for taken, disposition, cause in due_after_commit:
             self._settlements.settle(taken, disposition, cause)
-        if messages and not other_acks:  # The adapter has yet to finish those settlements.
-            publisher = await self._sender.publisher()
-            await publisher.pause_after_commit(messages)
 
     def rollback(self, transaction: Hashable) -> None:
         """Discards the sends. Acknowledged messages are unacknowledged again, under their tags."""

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from cluster.load import LoadMeter
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
 from node.delivery.push.source import ConsumerConflict, Disposition
@@ -27,6 +28,7 @@ from tests.simulation.transient.harness import RecordingReceiver
 class RecordingHost:
     def __init__(self):
         self.counters = NodeCounters()
+        self.load = LoadMeter(busy_s=float)
         self.budget = TransientBudget(self.counters)
         self.tasks = TaskGroup("host")
         self.files = SimSpillFiles()
