@@ -75,6 +75,21 @@ async def test_a_node_that_stops_delays_no_bind(cluster, *, is_leader):
 
 
 @pytest.mark.longer
+@with_api(workers=2)
+async def test_a_worker_returns_its_lease_to_the_next_leader(cluster):
+    leader = cluster.nodes[1].broker.controller.leader_node
+    machine, caller = cluster.machines[leader], RoutingCaller(cluster, leader % 3 + 1)
+    await caller.queues("q")
+    await machine.end_supervision()
+    stopping = asyncio.create_task(machine.others[1].stop())
+    await asyncio.sleep(0.3)  # Worker 0 still leads, as it does while it has much to hand over.
+    await asyncio.gather(stopping, machine.first.stop())
+    began = now()
+    await caller.bind("amq.direct", "q", "key")
+    assert now() - began < 0.3
+
+
+@pytest.mark.longer
 @pytest.mark.parametrize("changes_leader", [False, True])
 @with_api
 async def test_a_return_does_not_cover_the_lease_of_the_next_process(cluster, *, changes_leader):
