@@ -4,24 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Protocol
 
 from cluster.interfaces import Clock
 
 _STALL_TICKS = 5  # a busy event loop is delayed by less than this, so it loses no time
 _ROUNDING_MS = 1  # the event loop's timers may fire so much too early
-
-
-class Cancellable(Protocol):
-    def cancel(self) -> None: ...
-
-
-class Timers(Protocol):
-    """The part of an event loop that a RunningClock can replace."""
-
-    def time(self) -> float: ...
-
-    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Cancellable: ...
 
 
 class RunningClock:
@@ -47,16 +34,16 @@ class RunningClock:
         """Returns the monotonic time in seconds. It cannot be compared with the event loop's."""
         return self.monotonic_ms() / 1000
 
-    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Cancellable:
+    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> RunningTimer:
         """Calls back when the process has run for so long."""
-        return _RunningTimer(self, delay_s, callback)
+        return RunningTimer(self, delay_s, callback)
 
     def tick(self) -> None:
         before_ms, self._ticked_at_ms = self._ticked_at_ms, self._clock.monotonic_ms()
         self._ran_ms += min(self._ticked_at_ms - before_ms, self._gap_ms_max)
 
 
-class _RunningTimer:
+class RunningTimer:
     """Leaves the callback to the event loop's handle, which drops it when it is cancelled."""
 
     __slots__ = ("_clock", "_due_ms", "_handle")

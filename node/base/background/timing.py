@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from node.base.rpc.call import Deadline
 
@@ -17,6 +17,18 @@ E = TypeVar("E", bound=Exception)
 QUICK_RETRY_S = 0.05
 RETRY_S = 0.1
 SLOW_RETRY_S = 1.0
+
+
+class Cancellable(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Timers(Protocol):
+    """The part of an event loop that the cluster's RunningClock can replace."""
+
+    def time(self) -> float: ...
+
+    def call_later(self, delay_s: float, callback: Callable[[], object], /) -> Cancellable: ...
 
 
 class _Ticks(AsyncIterator[int]):

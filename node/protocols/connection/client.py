@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import cast
 
-from cluster.running_clock import Cancellable
 from cluster.tls_stream import TlsStream
 from node.api.admin.connections.calls import LiveConnection, TrafficCounts
 from node.api.auth.credentials import Origin
+from node.base.background.timing import Cancellable
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.intake import Intake, Parser
 from node.protocols.connection.login import Login

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple, cast
 
-from cluster.running_clock import Cancellable, Timers
 from cluster.tls_stream import TlsStream
+from node.base.background.timing import Cancellable, Timers
 from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
 
 # This is a method of TlsTerminator.

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
-from cluster.running_clock import Timers
 from cluster.tasks import FailureReader, TaskGroup
 from node.api.broker import BrokerApi
+from node.base.background.timing import Timers
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, ProtocolCounters
 from node.base.shares import Slots

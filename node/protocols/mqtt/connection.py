@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 
-from cluster.running_clock import Timers
 from node.api.admin.connections.calls import ConsumerState
+from node.base.background.timing import Timers
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.phased import GOODBYE_S, SHUTDOWN, Phase, PhasedConnection
 from node.protocols.connection.reservations import LARGE_BODY_BYTES

@@ -27,9 +27,8 @@ from itertools import islice
 from typing import Any, TypeVarTuple
 
 from cluster.api import NotLeader
-from cluster.running_clock import RunningClock
 from cluster.tasks import TaskGroup, TaskGroupClosing
-from node.base.background.timing import wait_at_most
+from node.base.background.timing import Timers, wait_at_most
 from node.base.work.runners import PacedItems
 from node.messaging.mqtt.owners.duties import Duties
 from node.messaging.mqtt.owners.lease import LEASE_S, RENEW_EVERY_S
@@ -96,7 +95,7 @@ class CoordinatorTerm:
     """Serves one term of the leader. Its coroutines raise NotLeader once that has ended."""
 
     def __init__(
-        self, rows: CoordinatorRows, duties: Duties, clock: RunningClock, wall_ms: Callable[[], int]
+        self, rows: CoordinatorRows, duties: Duties, clock: Timers, wall_ms: Callable[[], int]
     ) -> None:
         self.rows = rows
         self._duties = duties

@@ -24,10 +24,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from cluster.running_clock import Cancellable
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
-from node.base.background.timing import QUICK_RETRY_S
+from node.base.background.timing import QUICK_RETRY_S, Cancellable
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter

@@ -7,7 +7,7 @@ from enum import Enum
 from typing import Protocol
 
 from cluster.load import LoadMeter
-from cluster.running_clock import Timers
+from node.base.background.timing import Timers
 from node.base.counters import NodeCounters
 from node.messaging.queues.transient.budget import (
     TransientBudget,

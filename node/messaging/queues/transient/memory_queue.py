@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from cluster.running_clock import Cancellable
+from node.base.background.timing import Cancellable
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.source import (
     NO_OPTIONS,

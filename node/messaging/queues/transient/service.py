@@ -13,11 +13,10 @@ from functools import partial
 
 from cluster import features
 from cluster.api import Cluster, peer_method
-from cluster.running_clock import Timers
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.leading import while_leading
-from node.base.background.timing import RETRY_S
+from node.base.background.timing import RETRY_S, Timers
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
