@@ -16,13 +16,16 @@ from jepsen.history import HistoryEvent
 BYSTANDER, OTHER = "bystander", "other"
 REQUESTS = ("publish", "subscribe", "acknowledge", "declare", "delete")
 HEALTH, LISTING = "operator-health", "operator-listing"
+BESIDE_RESTART = "beside_restart"  # marks a request that ran while another node was restarted
 
 
 class BystanderChecker:
-    """`longest_waits_s` has a time for each queue and each request, and one for "delivery"."""
+    """`longest_waits_s` has a time for each queue and each request, and one for "delivery".
+    `beside_restarts_s` has only the requests that are marked BESIDE_RESTART."""
 
     def __init__(self, wait_s_max: float = inf) -> None:
         self.longest_waits_s: dict[str, dict[str, float]] = defaultdict(dict)
+        self.beside_restarts_s: dict[str, dict[str, float]] = defaultdict(dict)
         self._wait_s_max = wait_s_max
         self._found = Findings()
         self._invoked: dict[object, HistoryEvent] = {}  # by process
@@ -107,6 +110,9 @@ class BystanderChecker:
         wait_s = (event["time"] - since_ns) / 1e9
         waits = self.longest_waits_s[queue]
         waits[request] = max(wait_s, waits.get(request, 0.0))
+        if event["value"].get(BESIDE_RESTART):
+            waits = self.beside_restarts_s[queue]
+            waits[request] = max(wait_s, waits.get(request, 0.0))
         if wait_s > self._wait_s_max:
             text = f"{queue}: {request} took {wait_s:.3f} s {_when(event)}"
             self._found.add("delayed", text, event["index"])

@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from jepsen.checkers.bystanders import BYSTANDER, OTHER
+from jepsen.checkers.bystanders import BESIDE_RESTART, BYSTANDER, OTHER
 
 T = TypeVar("T")
 _RECONNECT_S = 0.01
@@ -93,6 +93,7 @@ class MovingClient:
         """Repeats the call through other nodes, and records all attempts as one operation."""
         process = self._around.new_process()
         self._write(process, "invoke", name, details)
+        link, runs = self.link, self._runs()
         try:
             while True:
                 with suppress(ConnectionAbortedError):
@@ -102,8 +103,19 @@ class MovingClient:
             self._write(process, "info", name, details, self._describe(error))
             await asyncio.sleep(_AFTER_ERROR_S)
             raise RequestFailed from error
+        if self.link is link and self._has_another_restarted(runs):
+            details[BESIDE_RESTART] = True
         self._write(process, "ok", name, details)
         return result
+
+    def _runs(self) -> dict[int, object]:
+        return {node_id: self._around.run_of(node_id) for node_id in self._around.node_ids}
+
+    def _has_another_restarted(self, before: dict[int, object]) -> bool:
+        """Returns whether a node has been stopping or starting, but not this client's own."""
+        runs = self._runs().items()
+        restarted = [node_id for node_id, run in runs if run is None or run != before[node_id]]
+        return bool(restarted) and self.node_id not in restarted
 
     async def follow_up(self, name: str, call: Callable[[BystanderLink], Awaitable[None]]) -> None:
         """Makes a request that is pointless once the current link has closed."""
