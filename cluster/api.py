@@ -509,6 +509,11 @@ class Cluster:
         """Returns the latest known load of a node, which may be this one."""
         return self.load.current if node_id == self.node_id else self.host.peers.load_of(node_id)
 
+    def has_full_disk(self, group: Group) -> bool:
+        """Returns whether any voter of the group is on a node whose disk is full."""
+        peers = self.host.peers
+        return any(peers.node_of(voter) in peers.full for voter in group.configuration.voters)
+
     def reserve_bytes(self, group: Group) -> int:
         """Returns how much a group led here can still store, although it depends on a full disk."""
         return self.host.peers.reserve_bytes(group.configuration.voters)

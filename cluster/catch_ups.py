@@ -87,6 +87,7 @@ class CatchUps:
             yield catch_up
         finally:
             catch_up.hurry = None
+            catch_up.transfer.awaits_space = False
             self._end_if_over(group, catch_up)
 
     def expire(self) -> None:

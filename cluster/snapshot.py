@@ -267,16 +267,19 @@ class CatchUpFetcher:
                 try:
                     await self._survey(group, attempts)
                     if not self._has_room(group.group_id):
+                        catch_up.transfer.awaits_space = True
                         self._discard_staged(group)
                         await asyncio.sleep(_FULL_PAUSE_S)
                         continue
                     await self._fetch_once(group, catch_up, attempts)
                 except PeerError as error:
+                    catch_up.transfer.awaits_space = False
                     if logged != (logged := str(error)):  # A sender may be busy for hours.
                         logger.warning("group %d: catch-up: %s", group.group_id, error)
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, 2.0)
                 except NotEnoughSpace as error:
+                    catch_up.transfer.awaits_space = True
                     if logged != (logged := "space"):  # The amounts keep changing.
                         logger.warning("group %d: catch-up waits: %s", group.group_id, error)
                     await asyncio.sleep(_LACKING_PAUSE_S)
@@ -386,6 +389,7 @@ class CatchUpFetcher:
                     if meta is None or meta.index < install_request.snapshot_index:
                         raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
                     space = stack.enter_context(self._claim(group.group_id, chunk.size_bytes))
+                    catch_up.transfer.awaits_space = False
                     difference = difference if chunk.is_difference else None
                     group.fetches_difference = chunk.is_difference
                     if difference:

@@ -112,7 +112,7 @@ class SpaceAccount:
 
     def admits_dead_letters(self, reserve_bytes: int) -> bool:
         """Dead letters free the space of their source, so they may use the reserve. But nobody may
-        be consuming them, so they leave a part of it to small partitions."""
+        be consuming them, so they leave a part of it to small partitions. So do tombstones."""
         return reserve_bytes > self._room_bytes_min * 3 // 8
 
     def admits_replication(self, *, has_stopped: bool) -> bool:

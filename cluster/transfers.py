@@ -101,7 +101,7 @@ class _Wave:
 
 class Transfer:
     """One copy of bulk data. Its owner may correct `total_bytes` at any time. The limit does not
-    apply while it `is_urgent`."""
+    apply while it `is_urgent`. It `awaits_space` while the disk cannot take the rest."""
 
     def __init__(
         self, transfers: Transfers, wave: _Wave, kind: TransferKind, group_id: int, total_bytes: int
@@ -111,6 +111,7 @@ class Transfer:
         self.total_bytes = total_bytes
         self.done_bytes = 0
         self.is_urgent = False
+        self.awaits_space = False
         self._transfers = transfers
         self._wave = wave
         self.meter = _Meter()
@@ -209,6 +210,11 @@ class Transfers:
 
     def running(self) -> list[Transfer]:
         return [one for wave in self._waves.values() for one in wave.transfers if one.is_running]
+
+    def awaiting_space(self) -> list[int]:
+        """Returns the bytes that remain of each catch-up that waits for disk space."""
+        catch_ups = self._waves[TransferKind.CATCH_UP].transfers
+        return [max(0, one.total_bytes - one.done_bytes) for one in catch_ups if one.awaits_space]
 
     def progress(self, kind: TransferKind) -> TransferProgress | None:
         """Returns the sum of the transfers of a kind, or None if there are none."""

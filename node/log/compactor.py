@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 
 from cluster import features
-from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.api import Group, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.timing import every
 from node.base.records.ingest import BatchRefused
@@ -41,11 +41,13 @@ class _PassAbandoned(Exception):
 
 @dataclass(eq=False)
 class KeyCompactor:
-    """Starts the passes that are due. `damaged` starts the repair of a replica."""
+    """Starts the passes that are due. `damaged` starts the repair of a replica, and `has_full_disk`
+    tells whether a group has a replica on a full disk."""
 
     replicas: LocalReplicas
     catalog: TopicCatalog
     damaged: Callable[[LocalReplica, StorageError], None]
+    has_full_disk: Callable[[Group], bool]
     interval_ms: int
 
     def __post_init__(self) -> None:
@@ -94,7 +96,10 @@ class KeyCompactor:
         may_release = has_kept_for_queues and queue_states != self._queues_seen.get(local.group_id)
         has_unscanned = end > max(progress.scanned_offset, machine.first_offset)
         has_work = has_unscanned or may_release or progress.has_expiries(expired_until_ms)
-        if has_work and _is_worthwhile(store, settings, end, store.stamp().wall_time_ms):
+        if not has_work:
+            return
+        is_urgent = self.has_full_disk(local.raft)  # A large partition would pause for hours.
+        if is_urgent or _is_worthwhile(store, settings, end, store.stamp().wall_time_ms):
             submit = partial(self._submit, local, local.group.term, settings)
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
             self._queues_seen[local.group_id] = queue_states

@@ -168,7 +168,11 @@ class Broker:
         catalog = self.catalog
         interval_ms = self._options.retention_interval_ms
         compactor = KeyCompactor(
-            self.replicas, catalog, damaged=self._repair, interval_ms=interval_ms
+            self.replicas,
+            catalog,
+            damaged=self._repair,
+            has_full_disk=self.cluster.has_full_disk,
+            interval_ms=interval_ms,
         )
         sweeper = CompactionSweeper(
             self.replicas, self.engine, self.counters, damaged=self._repair, interval_ms=interval_ms

@@ -465,7 +465,7 @@ class Services:
         admit = partial(admit_will, self._admission, self._usage)
         now_ms = cluster.time.now_ms
         retained = RetainedMessages(
-            router, self._access, self._routing, plan_topic=plan_topic, now_ms=now_ms, tasks=tasks
+            router, self._access, self._routing, self._producing, plan_topic, now_ms, tasks
         )
         mqtt_router = MqttRouter(
             self._routing, TopicCopies(self._routing, retained), self._live, tasks

@@ -187,6 +187,7 @@ class AdminCluster:
             disk_total_bytes=self.disk.total_bytes,
             disk_full=self.disk.full,
             disk_full_in_ms=self.disk.full_in_ms,
+            disk_pinned_bytes=self.cluster.platform.engine.pinned_bytes() or None,
             memory_limit_bytes=self.counters.memory_limit_bytes_now,
             memory_used_bytes=self.counters.memory_used_bytes_now,
             memory_alarm=bool(self.counters.memory_alarm_now),

@@ -93,6 +93,7 @@ class AdminTransfers:
             limit_bytes_per_s=transfers.limit_bytes_per_s,
             catch_ups=_message(transfers.progress(TransferKind.CATCH_UP)),
             uploads=_message(transfers.progress(TransferKind.UPLOAD)),
+            awaiting_space=_awaiting_space(transfers.awaiting_space()),
         )
         fastest = nlargest(
             TRANSFERS_SHOWN_MAX,
@@ -169,10 +170,16 @@ def add_up_workers(node: pb.NodeInfo, workers: Sequence[pb.NodeInfo]) -> None:
         limit_bytes_per_s=sum(report.limit_bytes_per_s for report in reports),
         running=[one for report in reports for one in report.running],
     )
-    for name in ("catch_ups", "uploads", "pending_moves"):
+    for name in ("catch_ups", "uploads", "pending_moves", "awaiting_space"):
         if parts := _parts(reports, name):
             getattr(total, name).CopyFrom(_sum(parts))
     node.transfers.CopyFrom(total)
+
+
+def _awaiting_space(left_bytes: Sequence[int]) -> pb.TransferProgress | None:
+    if not left_bytes:
+        return None
+    return pb.TransferProgress(total_bytes=sum(left_bytes), waiting_partitions=len(left_bytes))
 
 
 def _parts(reports: Sequence[pb.NodeTransfers], name: str) -> list[pb.TransferProgress]:

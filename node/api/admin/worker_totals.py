@@ -38,6 +38,8 @@ def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     _set_disk(node, workers)
     if forecasts := [one.disk_full_in_ms for one in workers if one.HasField("disk_full_in_ms")]:
         node.disk_full_in_ms = min(forecasts)
+    if pinned_bytes := sum(worker.disk_pinned_bytes for worker in workers):
+        node.disk_pinned_bytes = pinned_bytes
     add_up_workers(node, workers)
     node.memory_limit_bytes = sum(worker.memory_limit_bytes for worker in workers)
     node.memory_used_bytes = sum(worker.memory_used_bytes for worker in workers)

@@ -17,7 +17,7 @@ import zstandard
 from node.base.records.batches import open_batch, select_records
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.deaths import LETTER_PREFIX
-from node.base.records.ingest import CODEC_ZSTD, parse
+from node.base.records.ingest import CODEC_ZSTD, BatchRefused, is_costly, parse
 from node.partition.offset_bits import offsets_of
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
@@ -131,6 +131,18 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
         key = record.key
         if key or record.HasField("key"):
             yield delta, key, not record.HasField("value")
+
+
+def has_only_tombstones(batch: bytes | memoryview) -> bool:
+    """Returns whether no record of a produced batch has a value. The batch need not be validated.
+    It is False for one that is malformed, or too large to be parsed at once."""
+    try:
+        if is_costly(batch):
+            return False
+        merged = parse(wire.MergedRecordBatch, decompressed(bytes(batch)))
+    except BatchRefused:
+        return False
+    return not merged.records.records.HasField("value")
 
 
 def batch_without(batch: bytes, skipped: int) -> bytes:

@@ -29,7 +29,7 @@ from node.cli.framework.session import (
 )
 from node.cli.framework.target import ClusterTarget
 from node.cli.mirrors.display import mirror_warnings
-from node.cli.nodes import recovery, storage, transfers
+from node.cli.nodes import disk_space, recovery, storage, transfers
 from node.cli.nodes.operations import operate, show_operation, wait_option
 from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
@@ -174,7 +174,7 @@ def health(strict: bool, production: bool) -> int:
 
 async def resource_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the warnings that need further requests."""
-    found = await storage.space_warnings(client, cluster)
+    found = await disk_space.space_warnings(client, cluster)
     found += await mirror_warnings(client)
     found += await dead_letter_warnings(client)
     return found

@@ -1,53 +1,22 @@
 """Implements the commands and health findings of `quorumq cluster` that concern storage.
 
-They cover disk space, encryption at rest, the remote store of tiered storage, and the directories
-in which nodes have set aside damaged data.
+They cover encryption at rest, the remote store of tiered storage, and the directories in which
+nodes have set aside damaged data.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import Counter
 
 import click
 
-from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
-from node.cli.framework.output import as_dict, shown, shown_bytes, table
-from node.cli.framework.quantities import shown_duration
+from node.cli.framework.output import as_dict, shown_bytes, table
 from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from node.log.tiering.status import KEEPS_ALL_RECORDS
-from quorumq import Client, QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
 _DELETED_COLUMNS = (("deleted", "path"), ("size", "size_bytes"))
-_FILLING_MS_MAX = 6 * 3_600_000
-_LARGEST_TOPICS = 3
-_SPACE_ADVICE = (
-    "to free disk space, consume a backlog, run `quorumq queue purge NAME --namespace NAMESPACE`"
-    " or lower a retention; see docs/operate/operations.md#a-full-disk"
-)
-
-
-async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
-    """Says which disks will soon be full, and what holds the space of those and of full ones."""
-    warnings = [
-        f"the disk of node {node.node_id} will be full in {shown_duration(node.disk_full_in_ms)}"
-        for node in cluster.nodes
-        if node.HasField("disk_full_in_ms") and node.disk_full_in_ms < _FILLING_MS_MAX
-    ]
-    if not warnings and not any(node.disk_full for node in cluster.nodes):
-        return []
-    try:
-        statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
-    except QuorumqError as error:
-        return [*warnings, f"the sizes of queues and topics are unknown: {error.message}"]
-    sizes = Counter({one.name: one.stored_bytes - one.remote_bytes for one in statistics.topics})
-    for name, size in sizes.most_common(_LARGEST_TOPICS):
-        if size > 0:
-            warnings.append(shown(readable(f"{name} holds {shown_bytes(size)} of disk space")))
-    return [*warnings, _SPACE_ADVICE]
 
 
 def encryption_state(node: pb.NodeInfo) -> str:

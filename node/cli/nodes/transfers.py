@@ -83,7 +83,11 @@ def describe_catch_ups(cluster: pb.GetClusterResponse) -> str:
         return ""
     partitions, done, total, rate, remaining = _cells(cluster.catch_ups)
     left = f", {remaining} remaining" if cluster.catch_ups.HasField("remaining_ms") else ""
-    return f"copied {done} of {total} at {rate}{left} (partitions: {partitions})"
+    line = f"copied {done} of {total} at {rate}{left} (partitions: {partitions})"
+    for node in cluster.nodes:
+        if node.transfers.HasField("awaiting_space"):
+            line += f"; node {node.node_id} waits for disk space"
+    return line
 
 
 def _cells(progress: pb.TransferProgress) -> list[str]:

@@ -22,9 +22,11 @@ from node.cli.framework.namespaces import listed_namespace_option, namespace_opt
 from node.cli.framework.numbers import ByteSize, Milliseconds
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from node.cli.nodes.disk_space import warn_of_obstacles
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
 from node.cli.resources.topics import READ_ONLY_COLUMNS, placement_option, warn_if_placed_otherwise
+from node.store.metadata.topics.names import escape
 from node.v1.provisioning_pb2 import PlannedCall
 from quorumq import Client
 from quorumq.v1 import queues_pb2 as pb
@@ -293,8 +295,14 @@ def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
         purged = change(lambda client: _discard_dead_letters(client, name, given["namespace"]))
         current_output().one({"purged_messages": purged})
         return
+
+    async def work(client: Client) -> int:
+        count = await client.routing.purge_queue(name, **given)
+        await warn_of_obstacles(client, f"{given['namespace']}/{escape(name)}")
+        return count
+
     with _suggesting_force():
-        purged = change(lambda client: client.routing.purge_queue(name, **given))
+        purged = change(work)
     current_output().one({"purged_messages": purged})
 
 

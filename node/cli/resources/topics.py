@@ -16,6 +16,7 @@ from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from node.cli.nodes.disk_space import warn_of_obstacles
 from node.cli.resources.effective_settings import describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFigures, sort_option
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
@@ -222,11 +223,14 @@ def _print_partitions(partitions: Sequence[pb.PartitionDescription]) -> None:
 def alter(name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any) -> None:
     """Change the settings of a topic, or add partitions."""
     wanted = changes_given(pb.TopicConfig, more, given, reset)
-    altered, effective = describe_with_settings(
-        lambda client: client.admin.alter_topic(name, reset=reset, **wanted),
-        changes=True,
-        topic=name,
-    )
+
+    async def work(client: Client) -> pb.AlterTopicResponse:
+        response = await client.admin.alter_topic(name, reset=reset, **wanted)
+        if any("retention" in setting for setting in wanted):
+            await warn_of_obstacles(client, name)
+        return response
+
+    altered, effective = describe_with_settings(work, changes=True, topic=name)
     shown = _topic_dict(altered.topic)
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
@@ -292,7 +296,7 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
         raise click.UsageError("--before needs --partition: each partition has offsets of its own")
     confirm(yes, "deleting records", f"Delete records of topic {name}?")
 
-    async def work(client: Client) -> pb.DeleteRecordsResponse:
+    async def delete_records(client: Client) -> pb.DeleteRecordsResponse:
         admin = client.admin
         if partition is None:
             return await admin.delete_records(name)
@@ -300,6 +304,11 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
             ends = await admin.list_offsets(name, {partition: "latest"}, include_uncommitted=True)
             return await admin.delete_records(name, {partition: ends[partition].offset})
         return await admin.delete_records(name, {partition: before})
+
+    async def work(client: Client) -> pb.DeleteRecordsResponse:
+        response = await delete_records(client)
+        await warn_of_obstacles(client, name)
+        return response
 
     deleted = change(work)
     shown = [{"partition": at.partition, "earliest_offset": at.offset} for at in deleted.earliest]

@@ -163,7 +163,7 @@ async def store_once(
         mark_batch(append, APPEND_TIMED)
     while True:
         router.refuse_if_full(
-            local, disk_full=disk.full, reserve_share=SMALL_PARTITION_SHARE, is_dead_letter=True
+            local, disk_full=disk.full, reserve_share=SMALL_PARTITION_SHARE, frees_space=True
         )
         host = router.instances.host(local.group_id) or local
         if local.backup_hold.is_active or host.backup_hold.is_active:

@@ -15,6 +15,7 @@ from enum import Enum, auto
 
 from cluster.api import RaftRefused
 from node.base.records.batches import divide
+from node.base.records.sparse import has_only_tombstones
 from node.base.rpc.errors import THROTTLE_RETRY_MS, ReadOnly, RequestRefused, refused_of
 from node.base.work.steps import Steps, completed
 from node.log.produce.batch import BatchParts, CheckState, PacedCheck, ProducedBatch
@@ -22,6 +23,7 @@ from node.log.produce.send_context import SendContext
 from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Append
 from node.store.metadata.partition_router import SMALL_PARTITION_SHARE
+from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.store.replica.instance_group import propose_parked
 from node.store.replica.local import LocalReplica
@@ -49,9 +51,8 @@ def propose_batch(
     """Proposes the batch if possible. After Delay.VALIDATING, `resume` is called when the caller
     should try again. For a parked instance, `local` is the replica of its shared group."""
     is_parked = local.group_id != batch.group_id
-    reserve_share = 0.0 if is_parked else SMALL_PARTITION_SHARE  # Only loading tells its size.
     try:
-        node.router.refuse_if_full(local, disk_full=node.disk.full, reserve_share=reserve_share)
+        _refuse_if_full(node, local, batch, is_parked=is_parked)
     except RequestRefused as refused:
         return Delay.PARKED if is_parked else refused.error
     if batch.leader_term and node.memory_gate.is_closed:
@@ -75,6 +76,19 @@ def propose_batch(
         if check.obstacle is not None:
             return check.obstacle
     return _propose_validated(node, local, batch)
+
+
+def _refuse_if_full(
+    node: SendContext, local: LocalReplica, batch: ProducedBatch, *, is_parked: bool
+) -> None:
+    """Raises RequestRefused. Only a refused batch is searched for tombstones."""
+    reserve_share = 0.0 if is_parked else SMALL_PARTITION_SHARE  # Only loading tells its size.
+    try:
+        node.router.refuse_if_full(local, disk_full=node.disk.full, reserve_share=reserve_share)
+    except RequestRefused:
+        if not (settings_of(batch.topic).compaction and has_only_tombstones(batch.batch)):
+            raise
+        node.router.refuse_if_full(local, disk_full=node.disk.full, frees_space=True)
 
 
 def _memory_refusal(node: SendContext) -> RequestRefused:

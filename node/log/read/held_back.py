@@ -9,6 +9,7 @@ from cluster.api import NotLeader
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.partition.coordinator.rows import transaction_id
 from node.partition.machine import PartitionMachine
 from node.store.replica.store import PartitionStore
 
@@ -50,6 +51,9 @@ def removal_blocked(machine: PartitionMachine) -> RequestRefused:
         f"records from offset {machine.stable_offset} on cannot be removed until the open"
         " transaction there has ended"
     )
+    if (blocking := machine.transactions.blocking()) is not None:
+        name = transaction_id(blocking.ref.producer_id, blocking.ref.number)
+        text += f"; `quorumq transaction abort {name}` ends it"
     return RequestRefused("OPERATION_CONFLICT", text)
 
 

@@ -514,18 +514,19 @@ class PartitionRouter:
         *,
         disk_full: bool,
         reserve_share: float = 0.0,
-        is_dead_letter: bool = False,
+        frees_space: bool = False,
     ) -> None:
         """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
         because this node's disk is full (`disk_full`) or too few replicas have space.
 
         The partition is exempt while it holds less than `reserve_share` of the disks' remaining
         reserve. That limit falls as the reserve does, so each further backlog takes less of it.
+        A batch that `frees_space`, as dead letters and tombstones do, may use a part of it too.
         """
         if not disk_full and self._cluster.takes_records(local.raft):
             return
         reserve_bytes = self._cluster.reserve_bytes(local.raft)
-        if is_dead_letter and self._cluster.space.admits_dead_letters(reserve_bytes):
+        if frees_space and self._cluster.space.admits_dead_letters(reserve_bytes):
             return
         with suppress(CorruptRow):
             if local.store.local_bytes() < reserve_bytes * reserve_share:

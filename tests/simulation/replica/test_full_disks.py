@@ -116,6 +116,22 @@ def test_r19_a_drain_ends_though_the_disk_it_fills_is_full() -> None:
 
 
 @pytest.mark.longer
+def test_r19_an_added_node_takes_replicas_from_disks_that_are_all_full():
+    async def scenario(random):
+        cluster = await started(random, 4, *(1, 2, 3) * 4)
+        await write(cluster, 1)
+        for node_id in (1, 2, 3):
+            fill(cluster.nodes[node_id], room_bytes=ROOM_MIN * 3 // 4)
+        await asyncio.sleep(1.0)
+        await cluster.succeeded(await cluster.operate(m.OperationKind.ADD_NODE, 4))
+        holders = [node_id for one in cluster.group_ids for node_id in cluster.holders(one)]
+        assert sorted(holders) == sorted([1, 2, 3, 4] * 3)
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+@pytest.mark.longer
 def test_r19_a_partition_does_not_change_to_replicas_that_could_commit_nothing() -> None:
     """They were chosen before the disk was full."""
 

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.snapshot import CatchUpServer
 from node.cli.nodes import recovery
+from node.cli.nodes.disk_space import space_warnings
 from node.store.metadata.shared import apply
 from node.store.replica import differences, instance
 from node.store.replica.shared_entries import CHANGES
@@ -312,6 +313,11 @@ async def test_the_follower_sweeps_what_the_sender_has_compacted(cluster):
     assert [fields[1] for _, fields in await client.call("XRANGE", "s", 1, 3)] == values[::2]
 
 
+async def space_health(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        return "\n".join(await space_warnings(client, await client.admin.get_cluster()))
+
+
 @with_api(host=NO_TAIL)
 async def test_a_full_follower_frees_what_it_has_staged_and_what_is_trimmed(cluster, *, streams):
     expected = await miss_changes(cluster)
@@ -325,6 +331,7 @@ async def test_a_full_follower_frees_what_it_has_staged_and_what_is_trimmed(clus
     node.start()
     await cluster.until(lambda: not stored(node, b"gone") + stored(node, b"new"), "free space")
     assert stored(node, b"kept") == 8
+    assert "on node 3 waits for disk space" in await space_health(cluster)
     node.engine.room_bytes = 1 << 40
     await check_follower(cluster, expected)
 
@@ -338,8 +345,10 @@ async def test_a_catch_up_waits_until_the_difference_fits(cluster, *, streams, c
     await cluster.until(lambda: not stored(node, b"gone"), "free space")
     assert "catch-up waits: it needs 1 MiB" in caplog.text
     assert b"<new>" not in streams.data
+    assert "catch-up of 1 partition on node 3 waits for disk space" in await space_health(cluster)
     node.engine.room_bytes = 1_000_000 + missed_bytes * 3 // 2
     await check_follower(cluster, expected)
+    assert not await space_health(cluster)
     assert not node.broker.cluster.space.incoming_bytes()
 
 

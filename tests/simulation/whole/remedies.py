@@ -1,8 +1,10 @@
 """Removes a backlog in each of the ordinary ways. A remedy takes `Clients` and a `Queue`."""
 
 import asyncio
+import re
 from functools import partial
 
+from node.cli.nodes.disk_space import space_warnings
 from node.protocols.amqp import methods as m
 from tests.simulation.matrix import receivers
 
@@ -48,6 +50,27 @@ def _through_sqs(operation, clients, queue):
     return clients.sqs.call(operation, queue.name)
 
 
+def _purge_subscription(clients, queue):
+    return clients.native.admin.purge(queue.topic, queue.subscription)
+
+
+def _purge_topic(clients, queue):
+    return clients.native.admin.delete_records(queue.topic)
+
+
+def _lower_retention(clients, queue):
+    return clients.native.admin.alter_topic(queue.topic, retention_bytes=1 << 20)
+
+
+async def abort_named_transaction(client):
+    """Waits until health names the transaction that holds the space, and aborts it."""
+    while True:
+        warnings = await space_warnings(client, await client.admin.get_cluster())
+        if named := re.search(r"`quorumq transaction abort (.+?)`", "\n".join(warnings)):
+            return await client.admin.abort_transaction(named[1])
+        await asyncio.sleep(receivers.MOMENT_S)
+
+
 def _trim_through_redis(clients, queue):
     return clients.redis.call("XTRIM", queue.topic, "MAXLEN", 0)
 
@@ -65,7 +88,10 @@ REMEDIES = {
         "Amqp": partial(_through_amqp, m.QueuePurge),
         "Sqs": partial(_through_sqs, "PurgeQueue"),
         "Redis": _trim_through_redis,
+        "subscription": _purge_subscription,
+        "topic": _purge_topic,
     },
+    "retention": {"bytes": _lower_retention},
     "delete": {
         "Native": partial(_natively, "delete_queue"),
         "Amqp": partial(_through_amqp, m.QueueDelete),

@@ -18,10 +18,13 @@ from weakref import WeakValueDictionary
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
+from node.base.records.batches import batch_of
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.rpc.produce_request import ReceivedProduce
 from node.base.work.steps import Steps
+from node.log.produce.service import ProduceService
 from node.messaging.mqtt.message import MqttMessage, message_of, record_of
 from node.messaging.mqtt.retained.index import ENTRY_BYTES
 from node.messaging.mqtt.retained.leader import INDEX_BYTES_MAX, RetainedLeader
@@ -35,6 +38,7 @@ from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, St
 from node.store.metadata.topics.commands import TopicCreated
 from node.store.metadata.topics.model import RETAINED_TOPIC, Topic, namespace_of
 from node.v1.mqtt_topics_pb2 import ReadRetainedRequest, RetainedPage
+from node.v1.wire_pb2 import ProduceRequest
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, TopicConfig
 from quorumq.v1.records_pb2 import Record
 
@@ -81,6 +85,7 @@ class RetainedMessages:
     router: PartitionRouter
     access: CatalogAccess
     routing: RoutingCore
+    producing: ProduceService
     plan_topic: TopicPlanner
     now_ms: Callable[[], int]
     tasks: TaskGroup
@@ -125,13 +130,18 @@ class RetainedMessages:
         return self._build_copy(destination, message, dedup_id)
 
     async def delete(self, namespace: str, names: list[str], deadline: Deadline) -> None:
-        """Deletes retained messages without notifying subscribers."""
-        copies = [await self.copy(namespace, MqttMessage(name), deadline) for name in names]
-        if not copies:
+        """Deletes retained messages without notifying subscribers.
+
+        The tombstones are a batch of their own, which a full disk accepts. As copies, they would
+        wait behind the messages that it refuses.
+        """
+        topic = self._catalog.topic_by_name(f"{namespace}/{RETAINED_TOPIC}")
+        if topic is None or not names:
             return
-        for failure in await self.routing.copies.store(copies, deadline):
-            if failure is not None:
-                raise failure
+        request = ProduceRequest(topic=topic.name, topic_id=topic.topic_id, partition=0)
+        batch = batch_of([Record(key=name.encode()).SerializeToString() for name in names])
+        with ignoring("TOPIC_NOT_FOUND", "TOPIC_REPLACED"):
+            await self.producing.produce(ReceivedProduce(request, batch), deadline)
 
     async def page(
         self,

@@ -1,5 +1,6 @@
 """Lets a queue without consumers fill the disks, restarts nodes, and applies one remedy.
 
+An open transaction may hold the backlog, and health must then name it.
 Small queues of every protocol must carry on meanwhile. Afterwards the cluster must be healthy, with
 the space back on every disk and balanced accounts. This follows the judgement of the other traffic,
 whose clients expect no refusals.
@@ -53,6 +54,8 @@ class _Outage:
         self._has_ttls = random.random() < 0.5
         self._backlog_bytes = random.choice([12, 20, 32, 52, 52]) * _MIB
         self._padding = b64encode(random.randbytes(_PADDING_BYTES))
+        self._has_transaction = random.random() < 0.3
+        self._transaction = None
         self._sent = 0
         self._confirmed = set()
 
@@ -60,6 +63,8 @@ class _Outage:
         world = self._world
         async with self._step("declaring"):
             await self._declare()
+            if self._has_transaction:
+                await self._open_transaction()
         used_before = {disk: disk.used_bytes() for disk in self._disks.values()}
         self._draw_limits()
         async with self._step("filling"):
@@ -71,6 +76,10 @@ class _Outage:
             await self._use_small_queue(clients)
             await self._use_new_queues()
             await self._use_mqtt_session(clients.node)
+        if self._has_transaction:
+            async with self._step("aborting the transaction"):
+                await remedies.abort_named_transaction(world.client)
+                await self._transaction.abort()
         async with self._step(f"{self._remedy} ({self._way})"):
             await self._apply_remedy(clients)
         self._set_memory_alarms(0)
@@ -110,6 +119,11 @@ class _Outage:
                 settings |= {"dead_letter_exchange": "", "dead_letter_routing_key": _DEAD.name}
             await self._world.client.routing.declare_queue(queue.name, **settings)
             self._world.context.append(f"{queue.name}: {settings}")
+
+    async def _open_transaction(self):
+        self._transaction = await self._world.client.transaction(timeout_ms=3_600_000).start()
+        self._transaction.send(_BACKLOG.topic, b"never committed")
+        await self._transaction.flush()
 
     def _draw_limits(self):
         for disk in self._disks.values():

@@ -1,0 +1,214 @@
+"""Tells the operator what holds the space of a full disk, and which command frees it.
+
+Everything here is silent while no disk is full or about to be, and no catch-up waits for space.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from heapq import nlargest
+
+from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.rpc.readable_names import readable
+from node.cli.framework import failures
+from node.cli.framework.output import shown, shown_bytes
+from node.cli.framework.quantities import shown_duration
+from node.store.metadata.topics.model import RETAINED_TOPIC, SESSION_QUEUE_PREFIX
+from quorumq import Client, QuorumqError
+from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import LIST_ORDER_SIZE
+
+_FILLING_MS_MAX = 6 * 3_600_000
+_LARGEST_TOPICS = 3
+_TRANSACTION_MS_MIN = 1_000  # Most transactions end sooner, and a purge waits that long.
+_INQUIRY_S = 3.0  # for the requests whose answers are optional
+_ADVICE = (
+    "to free disk space, consume a backlog, run `quorumq queue purge NAME --namespace NAMESPACE`"
+    " or lower a retention; see docs/operate/operations.md#a-full-disk"
+)
+
+
+async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
+    """Says which disks lack space or soon will, and what holds their space and that of full
+    ones."""
+    short_nodes = list(filter(_is_short_of_space, cluster.nodes))
+    if not short_nodes:
+        return []
+    warnings = [warning for node in short_nodes for warning in _node_warnings(node)]
+    try:
+        warnings += await _topic_warnings(client)
+    except QuorumqError as error:
+        return [*warnings, f"the sizes of queues and topics are unknown: {error.message}"]
+    return [*warnings, *await _restore_warnings(client), _ADVICE]
+
+
+async def warn_of_obstacles(client: Client, topic: str) -> None:
+    """Follows a purge or a new retention. If space is short, it says what these cannot remove."""
+    with suppress(QuorumqError, TimeoutError):  # The change itself has succeeded.
+        async with asyncio.timeout(_INQUIRY_S):
+            if not any(map(_is_short_of_space, (await client.admin.get_cluster()).nodes)):
+                return
+            statistics = await client.admin.get_statistics(topic, max_items=PAGE_SIZE_MAX)
+        for figures in statistics.topics:
+            for obstacle in _obstacles(figures, statistics.subscriptions):
+                failures.warn(obstacle)
+
+
+def _is_short_of_space(node: pb.NodeInfo) -> bool:
+    return node.disk_full or _is_filling(node) or node.transfers.HasField("awaiting_space")
+
+
+def _is_filling(node: pb.NodeInfo) -> bool:
+    return node.HasField("disk_full_in_ms") and node.disk_full_in_ms < _FILLING_MS_MAX
+
+
+def _node_warnings(node: pb.NodeInfo) -> Iterator[str]:
+    name = f"node {node.node_id}"
+    if _is_filling(node):
+        yield f"the disk of {name} will be full in {shown_duration(node.disk_full_in_ms)}"
+    if node.transfers.HasField("awaiting_space"):
+        waiting = node.transfers.awaiting_space
+        count = waiting.waiting_partitions
+        partitions = "1 partition" if count == 1 else f"{count:,} partitions"
+        yield (
+            f"the catch-up of {partitions} on {name} waits for disk space, with"
+            f" {shown_bytes(waiting.total_bytes)} to copy. Free some, enlarge the disk, or run"
+            f" `quorumq cluster move-replica TOPIC PARTITION --from {node.node_id} --to NODE`"
+        )
+    if node.disk_pinned_bytes:
+        yield (
+            f"{name} keeps {shown_bytes(node.disk_pinned_bytes)} of deleted data until a backup,"
+            " a mirror or a catch-up has copied it. To free it sooner, interrupt"
+            " `quorumq backup create`, or run `quorumq mirror pause NAME` on the standby"
+        )
+
+
+async def _topic_warnings(client: Client) -> list[str]:
+    """Describes the largest topics. Raises QuorumqError."""
+    statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
+    totals = statistics.totals
+    names = {one.name for one in _largest(statistics.topics)}
+    if totals.topics > len(statistics.topics):
+        ranked = await client.admin.list_topics(order=LIST_ORDER_SIZE, limit=_LARGEST_TOPICS)
+        names.update(one.name for one in ranked)
+    if not names:
+        return []
+    details = await client.admin.get_statistics(*sorted(names), max_items=PAGE_SIZE_MAX)
+    largest = _largest(details.topics)
+    warnings = []
+    for topic in largest:
+        size = shown_bytes(_local_bytes(topic))
+        subscriptions = [one for one in details.subscriptions if one.topic == topic.name]
+        warnings.append(f"{_shown(topic.name)} holds {size} of disk space")
+        warnings += _obstacles(topic, subscriptions)
+        with suppress(QuorumqError):  # It may have been deleted meanwhile.
+            described = await client.admin.describe_topic(topic.name)
+            warnings += _remedies(described.topic, subscriptions)
+    named_bytes = sum(map(_local_bytes, largest))
+    other_bytes = totals.stored_bytes - totals.remote_bytes - named_bytes
+    if other_bytes > named_bytes or totals.topics > len(statistics.topics):
+        warnings.append(
+            f"there are {totals.topics - len(largest):,} other topics, queues and MQTT sessions;"
+            " `quorumq topic list --sort size` lists the largest"
+        )
+    return warnings
+
+
+def _largest(topics: Sequence[pb.TopicStatistics]) -> list[pb.TopicStatistics]:
+    return nlargest(_LARGEST_TOPICS, filter(_local_bytes, topics), key=_local_bytes)
+
+
+def _local_bytes(topic: pb.TopicStatistics) -> int:
+    return topic.stored_bytes - topic.remote_bytes
+
+
+def _obstacles(
+    topic: pb.TopicStatistics, subscriptions: Sequence[pb.SubscriptionStatistics]
+) -> Iterator[str]:
+    """Yields what neither retention nor a purge can get past."""
+    name = _shown(topic.name)
+    transaction = topic.blocking_transaction
+    if transaction.age_ms >= _TRANSACTION_MS_MIN:
+        yield (
+            f"{topic.withheld_records:,} records of {name} cannot be removed while transaction"
+            f" {transaction.transaction_id} is open. It began {shown_duration(transaction.age_ms)}"
+            f" ago; `quorumq transaction abort {transaction.transaction_id}` ends it"
+        )
+    for one in subscriptions:
+        if one.dead_letter_wait_reason:
+            yield (
+                f"{name} keeps its records from the first waiting dead letter of"
+                f" {_shown(one.name)} on; `{_purge_command(one)} --dead-letters` discards those"
+            )
+
+
+def _remedies(
+    topic: pb.TopicInfo, subscriptions: Sequence[pb.SubscriptionStatistics]
+) -> Iterator[str]:
+    """Yields the commands that free the space of this kind of topic."""
+    name = _shown(topic.name)
+    namespace, _, short_name = name.partition("/")
+    if topic.read_only_reason:
+        yield (
+            f"{_shown(topic.read_only_reason)}, so retention and purges do not apply. Enlarge the"
+            " disks, or delete a standby's copies with `quorumq mirror delete NAME --delete-topics`"
+            f" and a set-aside one with `quorumq topic delete {shlex.quote(topic.name)}`"
+        )
+        return
+    if short_name.startswith(SESSION_QUEUE_PREFIX):
+        client_id = shlex.quote(short_name.removeprefix(SESSION_QUEUE_PREFIX))
+        yield (
+            f"{name} is the backlog of an MQTT session;"
+            f" `quorumq mqtt delete-session {client_id} --namespace {namespace}` deletes it"
+        )
+        return
+    if short_name == RETAINED_TOPIC:
+        yield (
+            f"{name} has the retained MQTT messages;"
+            f" `quorumq mqtt delete-retained FILTER --namespace {namespace}` deletes some"
+        )
+    holders = [one for one in subscriptions if _keeps_records(topic.config, one)]
+    for one in nlargest(_LARGEST_TOPICS, filter(_unsettled, holders), key=_unsettled):
+        yield (
+            f"{name} keeps {_unsettled(one):,} records for its subscription {_shown(one.name)},"
+            f" whose consumers hold {one.leased_records:,}; `{_purge_command(one)}` discards them"
+        )
+
+
+def _keeps_records(config: pb.TopicConfig, subscription: pb.SubscriptionStatistics) -> bool:
+    """Returns whether the topic would remove records if this subscription had settled them."""
+    waits_for_queues = config.compaction or config.retention_keeps_backlog
+    is_queue = subscription.kind == pb.SUBSCRIPTION_KIND_QUEUE
+    return config.retention_consumed or (waits_for_queues and is_queue)
+
+
+def _unsettled(subscription: pb.SubscriptionStatistics) -> int:
+    return subscription.backlog_records + subscription.leased_records
+
+
+def _purge_command(subscription: pb.SubscriptionStatistics) -> str:
+    return f"quorumq subscription purge {shlex.join((subscription.topic, subscription.name))}"
+
+
+async def _restore_warnings(client: Client) -> list[str]:
+    """Names the hidden topics of a restore, which no statistics include."""
+    # These modules take long to load, and the other commands rarely need them.
+    from node.cli.backup.calls import BackupCalls
+    from node.cli.backup.upload import unfinished_topics
+
+    with suppress(QuorumqError, TimeoutError):  # The caller may lack the right to see them.
+        async with asyncio.timeout(_INQUIRY_S):
+            hidden = await unfinished_topics(BackupCalls(client))
+        if hidden.names:
+            return [
+                f"an unfinished restore holds disk space in hidden topics such as"
+                f" {_shown(hidden.names[0])}; `quorumq backup abort` discards them"
+            ]
+    return []
+
+
+def _shown(text: str) -> str:
+    return shown(readable(text))
