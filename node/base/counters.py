@@ -373,6 +373,7 @@ class NodeCounters:
     # These measure the process, so a simulated node reports 0.
     cpu_s: Callable[[], float] = field(default=float)
     resident_bytes: Callable[[], int] = field(default=int)
+    is_memory_full: bool = False  # The node blocks publishers at its memory_limit.
 
     def count_http(self, operation: str, status: int, seconds: float) -> None:
         self.http_requests[operation, status] = self.http_requests.get((operation, status), 0) + 1

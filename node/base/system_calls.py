@@ -36,6 +36,8 @@ _CHUNK_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 _MADV_COLLAPSE = 25  # Linux 6.1
 _SYNC_FILE_RANGE_WRITE = 2  # It neither waits for the disk nor consumes an error.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _SIOCOUTQNSD = 0x894B
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
@@ -290,6 +292,12 @@ def raise_heap_thresholds(size: int) -> None:
     override the operator's tunables.
     """
     bytes(size)
+
+
+def fix_heap_thresholds(size: int) -> None:
+    """Like `raise_heap_thresholds`, but glibc returns every larger block when it is freed."""
+    _call_libc("mallopt", _M_MMAP_THRESHOLD, size)
+    _call_libc("mallopt", _M_TRIM_THRESHOLD, 2 * size)
 
 
 def trim_heap() -> None:

@@ -55,24 +55,28 @@ class KeyCompactor:
 
     async def run(self) -> None:
         async for _ in every(self.interval_ms / 1000):
-            is_compacted = cache(self._is_compacted)
-            seen = self._queues_seen
-            led = [local for local in self.replicas.led() if is_compacted(local.topic)]
-            self._queues_seen = {
-                local.group_id: seen[local.group_id] for local in led if local.group_id in seen
-            }
-            for number, local in enumerate(led, 1):
-                try:
-                    await self._compact_if_due(local)
-                except (CorruptEntry, CorruptRow) as error:
-                    if local.group.failure is None:
-                        self.damaged(local, error)
-                except BatchRefused as error:
-                    logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
-                except _PassAbandoned as reason:
-                    logger.info("group %d: compaction stopped: %s", local.group_id, reason)
-                if number % _PARTITIONS_PER_YIELD == 0:
-                    await asyncio.sleep(0)
+            await self._compact_all()
+
+    async def _compact_all(self) -> None:
+        """Is separate from the loop, whose variables would keep a deleted partition in memory."""
+        is_compacted = cache(self._is_compacted)
+        seen = self._queues_seen
+        led = [local for local in self.replicas.led() if is_compacted(local.topic)]
+        self._queues_seen = {
+            local.group_id: seen[local.group_id] for local in led if local.group_id in seen
+        }
+        for number, local in enumerate(led, 1):
+            try:
+                await self._compact_if_due(local)
+            except (CorruptEntry, CorruptRow) as error:
+                if local.group.failure is None:
+                    self.damaged(local, error)
+            except BatchRefused as error:
+                logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
+            except _PassAbandoned as reason:
+                logger.info("group %d: compaction stopped: %s", local.group_id, reason)
+            if number % _PARTITIONS_PER_YIELD == 0:
+                await asyncio.sleep(0)
 
     def _is_compacted(self, topic: int) -> bool:
         settings = settings_of_number(self.catalog, topic)

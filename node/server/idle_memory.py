@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from cluster.interfaces import StorageError
 from node.base.background.timing import every
-from node.base.system_calls import raise_heap_thresholds, trim_heap
+from node.base.system_calls import fix_heap_thresholds, raise_heap_thresholds, trim_heap
 
 logger = logging.getLogger(__name__)
 
@@ -20,6 +20,12 @@ _IDLE_CPU_SHARE = 0.1
 _BURST_CPU_S = 10.0  # Less work than this fills no cache.
 # By default, the buffers of each batch return to the system, and the next batch faults them in.
 _REUSED_BLOCK_BYTES = 4 << 20
+_SCARCE_BLOCK_BYTES = 512 << 10
+
+
+def set_heap_scarce(is_scarce: bool) -> None:
+    """Keeps the copies of large messages out of the heap, where they would stay resident."""
+    fix_heap_thresholds(_SCARCE_BLOCK_BYTES if is_scarce else _REUSED_BLOCK_BYTES)
 
 
 def release(empty_caches: Callable[[], None]) -> None:

@@ -61,6 +61,7 @@ from node.base.tls.exposure import exposure_warnings, host_warnings
 from node.base.work.runners import InputTurns
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import NewerMachineVersion
+from node.protocols.connection.budget import NodeInput
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
 from node.protocols.connection.proxy_stream import ProxyPolicy
 from node.protocols.connection.server import ServerParts
@@ -70,7 +71,7 @@ from node.protocols.http.monitoring import MonitoringPort
 from node.server import huge_pages, idle_memory
 from node.server.broker import Broker, BrokerOptions
 from node.server.listeners import OptionalListeners
-from node.server.memory_watch import watch_memory
+from node.server.memory_watch import MemoryWatch
 from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
@@ -184,6 +185,7 @@ class Node:
             taken=self._listeners.connections_max,
         )
         self._turns = InputTurns(time.perf_counter)
+        self._input = NodeInput(config.process_memory_limit)
         self._cluster_id = ""  # as clients see it
         self._metrics: MonitoringPort | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
@@ -279,21 +281,24 @@ class Node:
             folder.database.release_memory()  # It writes the open batch first.
             broker.tail_budget.shrink(0)
             broker.remote_cache.clear()
+            services.empty_caches()
 
         self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
         self._tasks.start(opened, name="garbage collector")
         self._tasks.start(idle_memory.release_when_idle(empty_caches), name="idle memory")
         if limit := self.config.process_memory_limit:
-            release = partial(idle_memory.release, empty_caches)
-            watching = watch_memory(
+            watch = MemoryWatch(
                 self.counters,
                 limit,
+                self._input,
+                services,
                 measure=resident_bytes,
-                release=release,
-                block_publishers=services.block_publishers,
+                release=partial(idle_memory.release, empty_caches),
+                set_heap_scarce=idle_memory.set_heap_scarce,
             )
-            self._tasks.start(watching, name="memory watch")
+            self._tasks.start(watch.run(), name="memory watch")
+            self._tasks.start(self._input.watch(), name="large bodies")
 
     async def _find_cluster(self, broker: Broker) -> None:
         """Starts the broker, which returns once the node has joined its cluster.
@@ -398,6 +403,7 @@ class Node:
             certificate_expires_at_ms=self._certificate_expires_at_ms,
             turns=self._turns,
             running_clock=broker.cluster.running_clock,
+            input=self._input,
         )
 
     def _certificate_expires_at_ms(self) -> int | None:

@@ -760,6 +760,14 @@ class Services:
         """Returns the number of batches that wait for a leader or for capacity."""
         return self._producing.queues.waiting
 
+    @property
+    def unadmitted_bytes(self) -> int:
+        """Returns the size of the batches and transactions that wait for room in this node."""
+        return self._producing.queues.gate.waiting_bytes
+
+    def empty_caches(self) -> None:
+        self._consuming.dispatchers.empty_cache()
+
     def block_publishers(self, is_blocked: bool) -> None:
         """Makes this node's clients wait with new records. Accepted ones are still stored."""
         self._producing.queues.gate.set_closed(is_blocked and not self.draining.is_set())

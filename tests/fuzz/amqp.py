@@ -148,7 +148,7 @@ def bare_server(failures: list[BaseException], **api: object) -> tuple[ProtocolS
         random_bytes=bytes,
         on_failure=lambda _, error: failures.append(error),
     )
-    budget = MemoryBudget(node.sending, receiving_bytes_max=128 << 20)
+    budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=128 << 20)
     server = ProtocolServer("amqp", node, Port(connections_max=0), idle_s=0, budget=budget)
     return server, AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
 

@@ -174,7 +174,7 @@ def check_connection(data: bytes) -> bool:
             random_bytes=bytes,
             on_failure=lambda _, error: failures.append(error),
         )
-        budget = MemoryBudget(node.sending, receiving_bytes_max=1 << 30)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=1 << 30)
         server = _LoopbackServer("openwire", node, Port(connections_max=0), idle_s=1, budget=budget)
         client = _CLIENT.JmsClient("c")
         client.attach(server, ("10.0.0.1", 1))

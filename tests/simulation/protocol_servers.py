@@ -9,6 +9,7 @@ from node.base.config import NodeConfig
 from node.protocols.activemq.openwire.server import OpenWireServer
 from node.protocols.activemq.stomp.server import StompServer, StompWebSocketServer
 from node.protocols.amqp10.server import AmqpPortServer
+from node.protocols.connection.budget import NodeInput
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.kafka.server import KafkaServer
@@ -38,8 +39,9 @@ def server_parts(node, broker, **settings):
         if run != node.crashed_run or not isinstance(error, StorageError):
             node.cluster.task_failed(name, error)
 
+    config = NodeConfig(node_id=node.node_id, data_dir=Path("unused"), **settings)
     return ServerParts(
-        config=NodeConfig(node_id=node.node_id, data_dir=Path("unused"), **settings),
+        config=config,
         version="1.0.0",
         api=node.services.api,
         counters=broker.counters,
@@ -49,6 +51,7 @@ def server_parts(node, broker, **settings):
         random_bytes=node.cluster.random.randbytes,
         on_failure=task_failed,
         running_clock=broker.cluster.running_clock,
+        input=NodeInput(config.process_memory_limit),
     )
 
 

@@ -191,6 +191,7 @@ class AdminCluster:
             memory_limit_bytes=self.counters.memory_limit_bytes_now,
             memory_used_bytes=self.counters.memory_used_bytes_now,
             memory_alarm=bool(self.counters.memory_alarm_now),
+            memory_full=self.counters.is_memory_full,
             under_replicated_partitions=under_replicated,
             out_of_sync_node_ids=sorted(out_of_sync),
             exposure=pb.PortExposure(problems=self.exposure),

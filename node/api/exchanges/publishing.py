@@ -330,7 +330,8 @@ class ExchangePublisher(OrderedPublisher):
     async def room_to_commit(self, messages: Sequence[RoutedMessage]) -> None:
         """Waits until messages that were routed earlier can be stored."""
         if not self.has_room:
-            await self.room()
+            with self._core.copies.waiting(sum(len(message.data) for message in messages)):
+                await self.room()
 
         async def routes() -> Iterator[Route]:
             return (message.route for message in messages)

@@ -166,6 +166,7 @@ class PublishApi:
             if paused_s == paused_before_s:
                 paused_s = 0.0
             yield received
+            del received  # An idle stream would keep it.
 
 
 def _send_counted(

@@ -18,6 +18,12 @@ _AUTO_WORKER_BYTES_MIN = 256 << 20  # An empty worker uses about half of it.
 # A worker with at least this much memory has the declared defaults.
 FULL_BUDGETS_BYTES = 2 << 30
 _SUPERVISOR_BYTES = 128 << 20
+_SMALL_WORKER_BYTES = 1 << 30  # Below this, the fixed budgets of connections shrink too.
+
+
+def memory_scale(worker_limit: int) -> float:
+    """Returns the factor for the budgets of connections. It is below 1 on a small worker."""
+    return min(worker_limit / _SMALL_WORKER_BYTES, 1.0) if worker_limit else 1.0
 
 
 def worker_memory_limit(limit: int, workers: int) -> int:

@@ -298,10 +298,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
             problems += [storage.describe_set_aside(cluster, node, one) for one in node.set_aside]
         if node.memory_alarm:
-            problems.append(
-                f"node {node.node_id} is near its memory_limit and slows publishers: workers use"
-                f" {shown_bytes(node.memory_used_bytes)} of {shown_bytes(node.memory_limit_bytes)}"
-            )
+            problems.append(_memory_problem(node))
         if node.salvaged_replicas:
             problems.append(
                 f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
@@ -324,6 +321,14 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
 
 def _is_down(worker: pb.WorkerInfo) -> bool:
     return worker.state == pb.NODE_STATE_DEAD or bool(worker.connection_trouble)
+
+
+def _memory_problem(node: pb.NodeInfo) -> str:
+    where, effect = ("at", "blocks") if node.memory_full else ("near", "slows")
+    return (
+        f"node {node.node_id} is {where} its memory_limit and {effect} publishers: workers use"
+        f" {shown_bytes(node.memory_used_bytes)} of {shown_bytes(node.memory_limit_bytes)}"
+    )
 
 
 def _worker_problem(node: pb.NodeInfo, worker: pb.WorkerInfo) -> str:

@@ -171,10 +171,14 @@ class Redriver:
     async def _watch(self) -> None:
         """Finishes departures that no step will, because their operation may have ended."""
         async for _ in every(_POLL_S):
-            for local in self.router.led_among(self.router.attention.redriving):
-                if local.store.machine.redrives.departing and local.group_id not in self._locks:
-                    name = f"dead letters leave group {local.group_id}"
-                    self.tasks.start(self._resume(local), name=name)
+            self._resume_all()
+
+    def _resume_all(self) -> None:
+        """Is separate from the loop, whose variables would keep a deleted partition in memory."""
+        for local in self.router.led_among(self.router.attention.redriving):
+            if local.store.machine.redrives.departing and local.group_id not in self._locks:
+                name = f"dead letters leave group {local.group_id}"
+                self.tasks.start(self._resume(local), name=name)
 
     async def _resume(self, local: LocalReplica) -> None:
         try:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 # During a memory alarm, the publishers of a partition wait while it has this much unconfirmed.
 # A smaller limit for the whole node would let one partition without a leader block all others.
@@ -63,6 +65,15 @@ class Gate(Budget):
     def __init__(self) -> None:
         super().__init__(bytes_max=0, requests_max=1)
         self.is_closed = False
+        self.waiting_bytes = 0  # of the messages that are in memory, and wait for any budget
+
+    @contextmanager
+    def waiting(self, size: int) -> Iterator[None]:
+        self.waiting_bytes += size
+        try:
+            yield
+        finally:
+            self.waiting_bytes -= size
 
     def set_closed(self, is_closed: bool) -> None:
         if is_closed and not self.is_closed:

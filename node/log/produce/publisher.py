@@ -69,6 +69,7 @@ class BatchingPublisher:
         self.shares = produce.shares
         self.flow = produce.node.flow
         self._gate = produce.queues.gate
+        self.waiting = self._gate.waiting
         self._budget = Budget(bytes_max=bytes_max)
         context = BatcherContext(
             catalog=router.catalog,

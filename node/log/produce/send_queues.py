@@ -44,13 +44,16 @@ class SendQueues:
     # --- the requests of clients -----------------------------------------------------------------
 
     def full_budget(
-        self, batches: list[ProducedBatch], size: int, user: str
+        self, batches: list[ProducedBatch], size: int, user: str, *, is_accepted: bool = False
     ) -> Budget | Slots | None:
-        """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown."""
+        """Returns a budget that the request exceeds, if any. Raises RequestRefused at shutdown.
+
+        With `is_accepted`, the request passes the gate, because storing it frees its memory.
+        """
         if self._is_stopping:
             raise draining()
         # `propose_batch` refuses a forwarded batch instead, so that it waits on the other node.
-        if self.gate.is_closed and not any(batch.leader_term for batch in batches):
+        if self.gate.is_closed and not (is_accepted or any(one.leader_term for one in batches)):
             return self.gate
         if user and not self.shares.fits(user, size):
             return self.shares
@@ -68,13 +71,20 @@ class SendQueues:
         return None
 
     async def wait_for_room(
-        self, batches: list[ProducedBatch], size: int, until: float, user: str = ""
+        self,
+        batches: list[ProducedBatch],
+        size: int,
+        until: float,
+        user: str = "",
+        *,
+        is_accepted: bool = False,
     ) -> None:
         """Waits until the request fits. Raises RequestRefused THROTTLED at the time `until`."""
-        while (full := self.full_budget(batches, size, user)) is not None:
+        while (full := self.full_budget(batches, size, user, is_accepted=is_accepted)) is not None:
             try:
                 async with asyncio.timeout_at(until):
-                    await full.given()
+                    with self.gate.waiting(size):
+                        await full.given()
             except TimeoutError:
                 raise self.throttled(full, user) from None
 
@@ -143,7 +153,7 @@ class SendQueues:
 
     async def room_for(self, batch: ProducedBatch) -> None:
         """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
-        await self.wait_for_room([batch], batch.size, batch.answer_by)
+        await self.wait_for_room([batch], batch.size, batch.answer_by, is_accepted=True)
 
     # --- the lifetime of the queues --------------------------------------------------------------
 

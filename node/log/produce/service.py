@@ -244,6 +244,7 @@ class ProduceService:
                     await pace.spend(_REQUEST_US + len(received.batch or b"") // _BYTES_PER_US)
                 else:
                     await asyncio.sleep(0)  # The batch is sent before the next one is read.
+                del received  # An idle stream would keep it.
         except RequestRefused as refused:  # undecodable, over quota, or revoked
             session.refusal = refused
 
@@ -282,7 +283,8 @@ class ProduceService:
             if len(batches) > 1:
                 await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
             while (full := self.queues.full_budget(batches, size, user)) is not None:
-                await full.given()
+                with self.queues.gate.waiting(size):
+                    await full.given()
         except RequestRefused as refused:
             answer(_error_response(request, refused))
             return

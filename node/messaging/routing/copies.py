@@ -286,6 +286,7 @@ class CopySender:
         self._publisher = publisher
         self.shares = publisher.shares
         self.flow = publisher.flow
+        self.waiting = publisher.waiting
         self.group_requests = publisher.groups.requests
         self.withdraw = publisher.withdraw  # This takes a sequence.
         self.link_room = transient.room  # This waits for the links to transient queues.

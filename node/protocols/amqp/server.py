@@ -26,7 +26,7 @@ class AmqpServer(ProtocolServer):
     closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("amqp", node, port, idle_s=HANDSHAKE_S_MAX, budget=budget)
         parts = AmqpParts(api=node.api, node=node, counted=self.counted, tasks=self.tasks)
         self.transaction_budget = TransactionBudget()

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Protocol
 from weakref import WeakValueDictionary
 
 from node.api.auth.quotas import Traffic
 from node.base.background.timing import every
+from node.base.config.memory import memory_scale
 from node.base.shares import UserShares
-from node.protocols.connection.reservations import BodyReservations
+from node.protocols.connection.reservations import BodyReader, BodyReservations
 from node.protocols.connection.sending import SendingBudget
 from node.protocols.connection.transit_bytes import TransitBytes, TransitHolder
 
@@ -57,12 +58,16 @@ class RequestPools:
     Produce requests have a pool of their own, so that long polls cannot delay them.
     """
 
-    def __init__(self) -> None:
-        self._producing = UserShares(PRODUCING_BYTES_MAX)
+    def __init__(self, scale: float = 1.0) -> None:
+        self._producing = UserShares(int(PRODUCING_BYTES_MAX * scale))
         self._other = UserShares(OTHER_BYTES_MAX)
         # When each connection's large request in `_other` started, oldest first.
         self._other_since: dict[Requester, float] = {}
         self._waiting: dict[Requester, None] = {}
+
+    @property
+    def producing_bytes(self) -> int:
+        return sum(self._producing.held.values())
 
     def admits(self, requester: Requester, traffic: Traffic | None, size: int) -> bool:
         """Returns whether a request may start. If not, a later `wake` advances the connection."""
@@ -133,6 +138,53 @@ class _ReleasedConnection:
 RELEASED: BudgetedConnection = _ReleasedConnection()
 
 
+class NodeInput:
+    """Joins the input of all ports of a worker, for the memory watch.
+
+    On a small worker, the budgets shrink by `scale`, and the ports use `shared_bodies`.
+    """
+
+    def __init__(self, memory_limit: int = 0) -> None:
+        self.scale = memory_scale(memory_limit)
+        self.ports: list[MemoryBudget] = []
+        # This gets the size of each large body that has arrived.
+        self.on_body: Callable[[int], None] = lambda _size: None
+        self.shared_bodies = self.new_bodies() if self.scale < 1 else None
+        self._paused: dict[BodyReader, None] | None = None  # None unless bodies are paused
+
+    @property
+    def held_bytes(self) -> int:
+        """Returns the size of the input that has been read, and not yet been stored."""
+        return sum(port.receiving.total + port.requests.producing_bytes for port in self.ports)
+
+    def new_bodies(self) -> BodyReservations:
+        return BodyReservations(self.scale, self._body_arrived)
+
+    def _body_arrived(self, size: int) -> None:
+        self.on_body(size)
+
+    def charge(self, bodies: BodyReservations, reader: BodyReader, arrived: int) -> None:
+        """Sets how much of a reader's large bodies has arrived. It may pause the reader."""
+        bodies.charge(reader, arrived)
+        if self._paused is not None and reader not in self._paused:
+            self._paused[reader] = None
+            reader.pause(self)
+
+    def pause_bodies(self) -> None:
+        """Stops each connection that is within a large body after its next read."""
+        self._paused = self._paused or {}
+
+    def resume_bodies(self) -> None:
+        paused, self._paused = self._paused, None
+        for reader in paused or ():
+            reader.resume(self)
+
+    async def watch(self) -> None:
+        if self.shared_bodies is not None:
+            async for _ in every(1.0):
+                self.shared_bodies.check()
+
+
 class MemoryBudget:
     """Counts input and output, and evicts the clients that keep memory from others.
 
@@ -140,22 +192,30 @@ class MemoryBudget:
     arrives, and `requests` the whole requests that a protocol has passed to handlers.
     """
 
-    def __init__(self, sending: SendingBudget, *, receiving_bytes_max: int) -> None:
-        """All protocols of the node share `sending`."""
+    def __init__(
+        self, sending: SendingBudget, node_input: NodeInput, *, receiving_bytes_max: int
+    ) -> None:
+        """All protocols of the node share `sending` and `node_input`."""
         self.receiving = TransitBytes(receiving_bytes_max)
         self.sending = sending
-        self.requests = RequestPools()
-        self.bodies = BodyReservations()
+        self.requests = RequestPools(node_input.scale)
+        self.bodies = node_input.shared_bodies or node_input.new_bodies()
         self.inflations = Inflations()
         self._scarce_input_bytes = receiving_bytes_max // 4
+        self._node_input = node_input
+        node_input.ports.append(self)
 
     @property
     def is_input_scarce(self) -> bool:
         is_alarmed = self.sending.counters.memory_alarm_now > 0
         return is_alarmed or self.receiving.total > self._scarce_input_bytes
 
+    def charge_body(self, reader: BodyReader, arrived: int) -> None:
+        self._node_input.charge(self.bodies, reader, arrived)
+
     async def watch(self) -> None:
         async for _ in every(1.0):
             self.sending.check()
             self.requests.check()
-            self.bodies.check()
+            if self.bodies is not self._node_input.shared_bodies:
+                self.bodies.check()

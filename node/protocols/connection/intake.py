@@ -109,7 +109,7 @@ class Intake:
         Each `advance` of a connection ends with this. `is_full` pauses reading until the next one.
         """
         if self.expected_bytes and self._is_counted and not self._ignores_pauses:
-            self._budget.bodies.charge(self, self._parser.size + self._partial_bytes)
+            self._budget.charge_body(self, self._parser.size + self._partial_bytes)
         should_read = not (is_full or self._paused_by)
         if self.is_reading != should_read and not self._transport.is_closing():
             self.is_reading = should_read

@@ -7,6 +7,8 @@ connection stops reading until the rest of its body can be *reserved*, which ens
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -46,13 +48,10 @@ class _Holding:
     unreserved: int = 0  # the charged part of those; a waiting reader is one read ahead of it
     reserved: int = 0
     complete: int = 0  # of bodies that await execution
+    charged: int = 0  # what all of these count toward the user's share
     received_at_progress: int = 0
     checks_since_progress: int = 0  # at which it has delayed others
     stalled_checks: int = 0  # the latest of those in a row at which it could have sent more
-
-    @property
-    def charged(self) -> int:
-        return self.unreserved + self.reserved + self.complete
 
 
 class BodyReservations:
@@ -62,9 +61,16 @@ class BodyReservations:
     smaller ones pass them.
     """
 
-    def __init__(self) -> None:
-        self._all = UserShares(BODIES_BYTES_MAX)
-        self._unreserved = UserShares(BODIES_BYTES_MAX // 2)
+    def __init__(
+        self, scale: float = 1.0, on_release: Callable[[int], None] = lambda _size: None
+    ) -> None:
+        """`scale` shrinks the memory. `on_release` gets the size of each body that has ended."""
+        bytes_max = int(BODIES_BYTES_MAX * scale)
+        self._all = UserShares(bytes_max)
+        self._unreserved = UserShares(bytes_max // 2)
+        # A single body can exceed a shrunken budget, and must still let smaller ones pass.
+        self._reader_bytes_max = bytes_max // 2 if scale < 1 else sys.maxsize
+        self._on_release = on_release
         self._holdings: dict[BodyReader, _Holding] = {}
         self._waiting: dict[str, dict[_Holding, None]] = {}  # by user, in order of arrival
 
@@ -85,6 +91,7 @@ class BodyReservations:
         if (holding := self._holdings.get(reader)) is not None:
             if holding in self._waiting.get(holding.user, ()):
                 self._end_wait(holding)
+            self._on_release(holding.arrived)
             holding.arrived = 0
             self._set_charge(holding)
             self._freed(holding)
@@ -93,7 +100,7 @@ class BodyReservations:
         """Counts a large command that waits to be executed. A negative size releases it."""
         holding = self._holding_of(reader)
         holding.complete += size
-        self._all.add(holding.user, size)
+        self._count(holding)
         if size < 0:
             self._freed(holding)
 
@@ -104,9 +111,15 @@ class BodyReservations:
 
     def _set_charge(self, holding: _Holding, *, unreserved: int = 0, reserved: int = 0) -> None:
         self._unreserved.add(holding.user, unreserved - holding.unreserved)
-        self._all.add(holding.user, unreserved + reserved - holding.unreserved - holding.reserved)
         holding.unreserved = unreserved
         holding.reserved = reserved
+        self._count(holding)
+
+    def _count(self, holding: _Holding) -> None:
+        charged = holding.unreserved + holding.reserved + holding.complete
+        charged = min(charged, self._reader_bytes_max)
+        self._all.add(holding.user, charged - holding.charged)
+        holding.charged = charged
 
     # --- admission
 

@@ -13,6 +13,7 @@ import sys
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
+from node.base.config.memory import memory_scale
 from node.base.counters import NodeCounters
 from node.protocols.connection.transit_bytes import TransitBytes, TransitHolder
 
@@ -24,8 +25,7 @@ LARGE_OUTPUT_BYTES = 256 << 10
 STALLED_S = 30.0
 _PROGRESS_BYTES = 16 << 10  # A client that reads less than this in STALLED_S has stalled.
 _ARRIVAL_S = 0.25  # about how long a resumed consumer takes to get its next message
-_FULL_SIZE_MEMORY_BYTES = 1 << 30  # The bounds shrink with a smaller memory limit.
-_SCALE_MIN = 0.25
+_SCALE_MIN = 0.25  # The bounds shrink with a small memory limit.
 
 
 class Risk(IntEnum):
@@ -67,8 +67,7 @@ class SendingBudget:
     """
 
     def __init__(self, counters: NodeCounters, memory_limit: int = 0) -> None:
-        scale = memory_limit / _FULL_SIZE_MEMORY_BYTES if memory_limit else 1
-        scale = min(max(scale, _SCALE_MIN), 1)
+        scale = max(memory_scale(memory_limit), _SCALE_MIN)
         self.counters = counters
         self.is_tight = False
         self._high_bytes = int(SENDING_BYTES_HIGH * scale)

@@ -16,7 +16,7 @@ from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, ProtocolCounters
 from node.base.shares import Slots
 from node.base.work.runners import InputTurns
-from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.budget import MemoryBudget, NodeInput
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.sending import SendingBudget
@@ -43,6 +43,7 @@ class ServerParts:
     turns: InputTurns = field(default_factory=InputTurns)
     # This measures the timeouts of clients, which cannot be heard while the process is paused.
     running_clock: Timers = field(default_factory=asyncio.get_running_loop)
+    input: NodeInput = field(default_factory=NodeInput)
     sending: SendingBudget = field(init=False)
 
     def __post_init__(self) -> None:

@@ -144,6 +144,7 @@ class GrpcAdapter:
     ) -> AsyncIterator[Any]:
         async for request in requests:
             yield await self._decoded(method, request)
+            del request  # An idle stream would keep it.
 
     async def _decoded(self, method: Method[Any, Any], request: bytes) -> Any:
         """Raises RequestRefused."""

@@ -140,7 +140,9 @@ class RequestPipeline:
                     await self._sessions.authenticate(endpoint.operation, exchange)
             exchange.transfer.charge_to(exchange.context.principal.name)
             if request.method in ("POST", "PUT"):
-                body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
+                new_upload = partial(self._server.new_upload, transport)
+                bytes_max = endpoint.body_bytes_max
+                body = await receive_body(request, bytes_max, exchange.transfer, new_upload)
                 self._server.check_node(cluster_id)  # The node may have begun to stop meanwhile.
             server = self._server
             with (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import cache, partial
 
 from aiohttp import HttpVersion11, web
@@ -17,6 +18,7 @@ from node.protocols.connection.reservations import PROGRESS_BYTES
 from node.protocols.http import json_input
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
+from node.protocols.http.large_bodies import BodyUpload
 from node.protocols.http.transfers import BodyTransfer
 
 TIMEOUT_HEADER = "Quorumq-Timeout-Ms"
@@ -39,7 +41,12 @@ def timeout_s(request: web.Request) -> float:
     return json_input.as_integer(given, TIMEOUT_HEADER, 1, TIMEOUT_MS_MAX) / 1000
 
 
-async def receive_body(request: web.BaseRequest, bytes_max: int, transfer: BodyTransfer) -> bytes:
+async def receive_body(
+    request: web.BaseRequest,
+    bytes_max: int,
+    transfer: BodyTransfer,
+    new_upload: Callable[[str], BodyUpload],
+) -> bytes:
     """Counts the body as it arrives, so that announcing a size takes no room from others."""
     if (request.content_length or 0) > bytes_max:
         raise _too_large(bytes_max)
@@ -52,7 +59,7 @@ async def receive_body(request: web.BaseRequest, bytes_max: int, transfer: BodyT
     body = bytearray()
     size_at_progress = 0
     try:
-        with transfer.waiting_for_client():
+        with transfer.waiting_for_client(), new_upload(transfer.user) as upload:
             async for chunk in request.content.iter_any():
                 body += chunk
                 if len(body) > bytes_max:
@@ -61,6 +68,10 @@ async def receive_body(request: web.BaseRequest, bytes_max: int, transfer: BodyT
                     size_at_progress = len(body)
                     transfer.note_progress()
                 transfer.reserve(len(body))
+                upload.charge(len(body), request.content_length, bytes_max)
+                if not upload.is_reading:
+                    with transfer.waiting_for_node():
+                        await upload.await_memory()
     except (web.RequestPayloadError, HttpProcessingError):
         raise RequestRefused("BAD_REQUEST", "the body is incomplete or badly framed") from None
     return bytes(body)

@@ -13,6 +13,7 @@ from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http.browser_guard import BrowserGuard
 from node.protocols.http.connection import ApiConnection
+from node.protocols.http.large_bodies import BodyUpload
 from node.protocols.http.monitoring import TLS_REQUIRED
 from node.protocols.http.transfers import TransferBudget
 
@@ -82,6 +83,9 @@ class HttpServer:
         assert isinstance(connection, ApiConnection)
         connection.proxies = self._proxies
         return connection
+
+    def new_upload(self, transport: asyncio.Transport, user: str) -> BodyUpload:
+        return BodyUpload(self.node.input, self.listener, transport, user)
 
     def check_node(self, wanted_cluster_id: str | None = None) -> None:
         """Raises RequestRefused unless this node may take a request now."""

@@ -97,3 +97,10 @@ class BodyTransfer:
             yield
         finally:
             self._budget.waiting.pop(self, None)
+
+    @contextmanager
+    def waiting_for_node(self) -> Iterator[None]:
+        """Interrupts `waiting_for_client`, so that the request does not count as stalled."""
+        self._budget.waiting.pop(self, None)
+        yield
+        self.note_progress()

@@ -132,7 +132,7 @@ class KafkaFetch(KafkaModule):
         self._log = self._api.log_reading
         self._sending = server.budget.sending
         self._replicas = ReadReplicas(self._log, self._config.node_id)
-        self._encoded = EncodedBatches(CACHE_BYTES_MAX)
+        self._encoded = EncodedBatches(int(CACHE_BYTES_MAX * server.node.input.scale))
         self._filling = asyncio.Semaphore(FILLING_MAX)
         # Responses that need reads from other nodes must not delay those that are local.
         self._relaying = asyncio.Semaphore(FILLING_MAX)

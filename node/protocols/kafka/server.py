@@ -45,7 +45,7 @@ class KafkaServer(ProtocolServer):
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         idle_s = node.config.kafka_idle_ms / 1000
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("kafka", node, port, idle_s=idle_s, budget=budget)
         advertised = {one.name: one.advertise for one in node.config.extra_kafka_listeners}
         advertised["kafka"] = node.config.kafka_advertise

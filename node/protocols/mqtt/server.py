@@ -33,7 +33,7 @@ class MqttServer(ProtocolServer):
     closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port, name: str = "mqtt") -> None:
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__(name, node, port, idle_s=LOGIN_S_MAX, budget=budget)
 
     def new_connection(self) -> MqttConnection:

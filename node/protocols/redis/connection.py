@@ -340,6 +340,7 @@ class RedisConnection(ClientConnection):
             self._hold(request)
             queueing = self._queue_xadd(request, overlaps=bool(self._replies))
             self._start_task(self._xadd, queueing, is_exclusive=True)
+            self._keep_body(size_of(request), self._replies[-1])
         self._note_adds(self._replies[-1], [request])
         return True
 
@@ -425,6 +426,13 @@ class RedisConnection(ClientConnection):
     def _hold(self, request: list[bytes]) -> None:
         """Counts the input of a running command against the budget of all connections."""
         self._commands.held_bytes += size_of(request)
+
+    def _keep_body(self, size: int, reply: asyncio.Future[Reply]) -> None:
+        """Leaves a large entry in the budget for bodies until it has its reply."""
+        if size > LARGE_BODY_BYTES:
+            bodies = self.budget.bodies
+            bodies.keep(self.intake, size)
+            reply.add_done_callback(lambda _: bodies.keep(self.intake, -size))
 
     def _cancel_running(self) -> None:
         self.intake.discard()

@@ -86,7 +86,7 @@ class RedisServer(ProtocolServer):
     """Accepts connections and commands while the node drains, as clients know no other node."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("redis", node, port, idle_s=UNUSED_S_MAX, budget=budget)
         self._shared = SharedBySessions(COMMANDS, node.wall_ms())
 

@@ -135,7 +135,8 @@ class SqsServer(HttpServer):
             # A signature covers the body, so until then the request only claims to have a user.
             if claim := _KEY_ID.match(request.headers.get("Authorization", "")):
                 transfer.charge_to(self._callers.user_of_key(claim[1]))
-            body = await receive_body(request, REQUEST_BYTES_MAX, transfer)
+            new_upload = partial(self.new_upload, transport)
+            body = await receive_body(request, REQUEST_BYTES_MAX, transfer, new_upload)
             with self.listener.busy(transport):
                 context = await self._authenticate(request, transport, body)
                 transfer.charge_to(context.principal.name)

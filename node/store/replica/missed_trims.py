@@ -54,6 +54,7 @@ class MissedTrims:
                     await self._free(local)
                 except (PeerError, CorruptRow) as error:
                     logger.debug("group %d: cannot apply missed trims: %s", local.group_id, error)
+                del local  # The wait would keep it in memory after its deletion.
             await asyncio.sleep(max(_PAUSE_S_MIN, _PAUSE_FACTOR * (loop.time() - started)))
 
     async def _serve(self, request: TrimsRequest) -> TrimsResponse:

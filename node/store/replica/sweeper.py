@@ -85,20 +85,24 @@ class CompactionSweeper:
 
     async def run(self) -> None:
         async for _ in every(self._interval_s):
-            for local in self._replicas.all():
-                if isinstance(local.store, SharedStore):
-                    with suppress(CorruptRow):  # The damaged page stops the node.
-                        await self._sweep_instances(local, local.store)
-                        await self._collect_entries(local, local.store)
-            for local in [
-                replica for replica in self._replicas.all() if replica.store.machine.compacted
-            ]:
-                try:
-                    await self._sweep(local)
-                except (CorruptEntry, CorruptRow) as error:
-                    self._damaged(local, error)
-                except BatchRefused as error:
-                    logger.error("group %d: a batch cannot be rewritten: %s", local.group_id, error)
+            await self._sweep_all()
+
+    async def _sweep_all(self) -> None:
+        """Is separate from the loop, whose variables would keep a deleted partition in memory."""
+        for local in self._replicas.all():
+            if isinstance(local.store, SharedStore):
+                with suppress(CorruptRow):  # The damaged page stops the node.
+                    await self._sweep_instances(local, local.store)
+                    await self._collect_entries(local, local.store)
+        for local in [
+            replica for replica in self._replicas.all() if replica.store.machine.compacted
+        ]:
+            try:
+                await self._sweep(local)
+            except (CorruptEntry, CorruptRow) as error:
+                self._damaged(local, error)
+            except BatchRefused as error:
+                logger.error("group %d: a batch cannot be rewritten: %s", local.group_id, error)
 
     @property
     def _has_room(self) -> bool:

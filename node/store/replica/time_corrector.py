@@ -47,14 +47,16 @@ class TimeCorrector:
     async def run(self) -> None:
         while True:
             await wait_at_most(self._interval_s, self._serve_requests())
-            now_ms = self._time.now_ms()
-            led = self._replicas.led()
-            suspect = [
-                local
-                for local in led
-                if not local.store.clock.is_behind(local.store.machine, now_ms)
-            ]
-            await self._correct_all(suspect)
+            await self._correct_suspects()
+
+    async def _correct_suspects(self) -> None:
+        """Is separate from the loop, whose variables would keep a deleted partition in memory."""
+        now_ms = self._time.now_ms()
+        led = self._replicas.led()
+        suspect = [
+            local for local in led if not local.store.clock.is_behind(local.store.machine, now_ms)
+        ]
+        await self._correct_all(suspect)
 
     async def _serve_requests(self) -> None:
         while True:

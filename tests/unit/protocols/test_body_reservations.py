@@ -79,3 +79,13 @@ def test_mixed_uploads_of_several_users_all_finish(seed):
         for _ in range(60)
     ]
     assert max(each_second(bodies, uploads)) <= 1.5 * BODIES_BYTES_MAX + 60 * READ_BYTES
+
+
+def test_a_small_worker_reads_one_large_body_at_a_time_and_lets_smaller_ones_pass():
+    bodies = BodyReservations(scale=0.2)
+    uploads = [Upload(bodies, 10 * MIB, MIB) for _ in range(16)]
+    for held in each_second(bodies, uploads):
+        assert held <= 16 * MIB + len(uploads) * READ_BYTES
+        smaller = Upload(bodies, 400_000, MIB)
+        smaller.send()
+        assert not smaller.expected_bytes

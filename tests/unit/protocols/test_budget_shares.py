@@ -13,7 +13,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
 from node.base.work.runners import InputTurns
 from node.protocols.connection import budget as budget_module
-from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.budget import MemoryBudget, NodeInput
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.sending import SendingBudget
 from node.protocols.connection.transit_bytes import TransitBytes
@@ -80,7 +80,7 @@ async def test_http_bodies_of_unknown_callers_leave_room_for_users():
 
 async def test_costly_connections_take_one_turn_per_iteration():
     turns = InputTurns(count(step=0.02).__next__)
-    budget = MemoryBudget(SendingBudget(NodeCounters()), receiving_bytes_max=100)
+    budget = MemoryBudget(SendingBudget(NodeCounters()), NodeInput(), receiving_bytes_max=100)
     connections = [Holder("") for _ in range(4)]
     transport = SimpleNamespace(is_closing=lambda: True)
     for connection in connections:

@@ -72,7 +72,7 @@ class ToyConnection(PipelinedConnection):
 
 class ToyServer(ProtocolServer):
     def __init__(self, node, port):
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("toy", node, port, idle_s=60, budget=budget)
         self.started, self.released = defaultdict(asyncio.Event), defaultdict(asyncio.Event)
         self.reasons = []

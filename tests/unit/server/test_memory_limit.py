@@ -1,6 +1,8 @@
 """The memory limit: its default, the budgets that follow it, and its alarm."""
 
 import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,8 +10,10 @@ from node.base import config
 from node.base.cgroups import cgroup_memory_limit
 from node.base.config import memory
 from node.base.counters import NodeCounters
-from node.server.memory_watch import watch_memory
+from node.protocols.connection.budget import NodeInput
+from node.server.memory_watch import MemoryWatch
 from tests.simulation.loop import run_simulation
+from tests.unit.protocols.test_body_reservations import Upload
 
 MIB = 1 << 20
 V2 = "30 25 0:26 {root} {at} rw - cgroup2 cgroup2 rw"
@@ -73,29 +77,87 @@ def test_automatic_workers_fit_into_the_limit(monkeypatch, limit_mib, workers):
     assert load(workers="auto").workers == workers
 
 
-def test_the_alarm_begins_if_releasing_does_not_help_and_ends_well_below(monkeypatch):
-    monkeypatch.setattr("node.server.memory_watch.BLOCKING_LIMIT_BYTES_MIN", 100)
+@asynccontextmanager
+async def watched():
+    """Yields a worker with a limit of 1,000 MiB, which uses the sum of its `sizes`, in MiB."""
+    sizes, blocks, heap = {}, [], []
+    worker = SimpleNamespace(sizes=sizes, blocks=blocks, heap=heap, unadmitted_bytes=0)
+    worker.block_publishers = blocks.append
+    worker.counters = NodeCounters()
+    worker.input = NodeInput(1_000 * MIB)
+    watch = MemoryWatch(
+        worker.counters,
+        1_000 * MIB,
+        worker.input,
+        worker,
+        measure=lambda: sum(sizes.values()) * MIB,
+        release=lambda: sizes.update(cached=0),
+        set_heap_scarce=heap.append,
+    )
+    watching = asyncio.create_task(watch.run())
+    yield worker
+    watching.cancel()
+    await asyncio.wait([watching])
 
+
+def test_the_alarm_begins_if_releasing_does_not_help_and_ends_well_below():
     async def scenario(_random):
-        counters = NodeCounters()
-        sizes, blocks = {}, []
-        watch = watch_memory(
-            counters,
-            100,
-            measure=lambda: sum(sizes.values()),
-            release=lambda: sizes.update(cached=0),
-            block_publishers=blocks.append,
-        )
-        watching = asyncio.create_task(watch)
-        for live, cached, alarm in [(60, 30, 0), (75, 0, 0), (85, 0, 1), (75, 0, 1), (65, 20, 0)]:
-            sizes.update(live=live, cached=cached)
-            await asyncio.sleep(10)
-            assert (counters.memory_used_bytes_now, counters.memory_alarm_now) == (live, alarm)
-        for live, expected in [(94, []), (95, [True]), (91, [True]), (89, [True, False])]:
-            sizes.update(live=live)
-            await asyncio.sleep(10)
-            assert blocks == expected
-        watching.cancel()
-        await asyncio.wait([watching])
+        async with watched() as worker:
+            counters = worker.counters
+            steps = (600, 300, 0), (750, 0, 0), (850, 0, 1), (750, 0, 1), (650, 200, 0)
+            for live, cached, alarm in steps:
+                worker.sizes.update(live=live, cached=cached)
+                await asyncio.sleep(10)
+                assert counters.memory_used_bytes_now == live * MIB
+                assert counters.memory_alarm_now == alarm
+            for live, expected in [(940, []), (950, [True]), (910, [True]), (890, [True, False])]:
+                worker.sizes.update(live=live)
+                await asyncio.sleep(10)
+                assert worker.blocks == expected
+                assert counters.is_memory_full == (expected == [True])
+
+    run_simulation(scenario, seed=0)
+
+
+def test_neither_caches_nor_waiting_messages_keep_publishers_blocked():
+    async def scenario(_random):
+        async with watched() as worker:
+            for _ in range(5):
+                worker.sizes.update(live=850, cached=140)
+                await asyncio.sleep(1.5)
+            assert worker.blocks == []
+            worker.sizes.update(live=920, waiting=50)
+            worker.unadmitted_bytes = 50 * MIB
+            await asyncio.sleep(2)
+            assert worker.blocks == [True]
+            worker.sizes.update(live=890)
+            await asyncio.sleep(2)
+            assert worker.blocks == [True, False]
+
+    run_simulation(scenario, seed=0)
+
+
+@pytest.mark.parametrize(
+    ("live", "is_stored", "expected"),
+    [(500, True, [1, 1, 1]), (880, True, [0, 1, 1]), (880, False, [0, 0, 1])],
+)
+def test_large_bodies_wait_while_another_is_stored_without_room(live, is_stored, expected):
+    async def scenario(_random):
+        async with watched() as worker:
+            bodies = worker.input.shared_bodies
+            first, second = (Upload(bodies, 10 * MIB, 10 * MIB) for _ in range(2))
+            worker.sizes.update(live=live, body=10)
+            first.send()
+            worker.sizes.update(copies=40)
+            worker.input.charge(bodies, second, MIB)
+            await asyncio.sleep(0.3)
+            reading = [second.is_reading]
+            if is_stored:
+                worker.sizes.update(body=0, copies=0, cached=20)
+            for pause_s in 0.2, 5:
+                await asyncio.sleep(pause_s)
+                reading.append(second.is_reading)
+            assert reading == expected
+            assert worker.heap == ([] if all(expected) else [True, False])
 
     run_simulation(scenario, seed=0)

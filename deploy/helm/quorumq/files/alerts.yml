@@ -90,7 +90,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} is near its memory_limit and slows publishers: see docs/operate/memory.md."
+          summary: "{{ $labels.instance }} is near its memory_limit and slows or blocks publishers: see docs/operate/memory.md."
       - alert: QuorumqDataSetAside
         expr: quorumq_set_aside_bytes > 0
         labels: {severity: ticket}

@@ -202,7 +202,10 @@ export function* nodeProblems(node, sample) {
     }
   }
   yield* storageProblems(node);
-  if (node.memory_alarm) {
+  if (node.memory_full) {
+    const advice = `It uses ${size(node.memory_used_bytes)} of ${size(node.memory_limit_bytes)}. Consume or purge a backlog, or raise memory_limit.`;
+    yield problem("critical", `${name} blocks publishers at its memory limit`, advice);
+  } else if (node.memory_alarm) {
     const advice = `It uses ${size(node.memory_used_bytes)} of ${size(node.memory_limit_bytes)}, slows publishers and does not read ahead. Raise memory_limit, or move clients to other nodes.`;
     yield problem("warning", `${name} is near its memory limit`, advice);
   }

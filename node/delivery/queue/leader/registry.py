@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -187,6 +187,9 @@ class DispatcherRegistry:
             return False
         return not queue.sessions and queue.done_below >= machine.next_offset
 
+    def empty_cache(self) -> None:
+        self._batches.clear()
+
     def close(self) -> None:
         while self._dispatchers:
             _, dispatcher = self._dispatchers.popitem()
@@ -221,10 +224,7 @@ class DispatcherRegistry:
         policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
             self.timeouts.advance(elapsed_ms)
-            for group_id in tick_due:
-                dispatcher = self._dispatchers.get(group_id)
-                if dispatcher is not None and dispatcher.has_ended:
-                    self._dispatchers.pop(group_id).discard()
+            self._discard_ended(tick_due)
             # Any edit of the catalog may affect the settings of any queue.
             due = router.led_among(tick_due) if edits == catalog.edits else router.consumed()
             tick_due.clear()
@@ -232,11 +232,26 @@ class DispatcherRegistry:
             per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             edits = catalog.edits
             policy_changes = catalog.policy_changes
-            async for local in PacedItems(due, per_turn):
-                is_served = self._has_served_queues(local) and local.group.is_leader
-                if is_served and not self._is_empty_session(local):
-                    for leader in self._dispatcher(local).tick(elapsed_ms, self.timeouts.now_ms):
-                        on_abandoned(local, leader)
+            # Variables of this loop would keep the last partition in memory after its deletion.
+            await self._tick(PacedItems(due, per_turn), elapsed_ms, on_abandoned)
+
+    def _discard_ended(self, group_ids: Iterable[int]) -> None:
+        for group_id in group_ids:
+            dispatcher = self._dispatchers.get(group_id)
+            if dispatcher is not None and dispatcher.has_ended:
+                self._dispatchers.pop(group_id).discard()
+
+    async def _tick(
+        self,
+        due: PacedItems[LocalReplica],
+        elapsed_ms: int,
+        on_abandoned: Callable[[LocalReplica, QueueLeader], None],
+    ) -> None:
+        async for local in due:
+            is_served = self._has_served_queues(local) and local.group.is_leader
+            if is_served and not self._is_empty_session(local):
+                for leader in self._dispatcher(local).tick(elapsed_ms, self.timeouts.now_ms):
+                    on_abandoned(local, leader)
 
     def _upgrade_if_due(self, local: LocalReplica, queue: Queue) -> None:
         """Rows could fill the memory before the next round of maintenance raises the version."""

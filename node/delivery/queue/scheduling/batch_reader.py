@@ -73,6 +73,9 @@ class BatchCache:
     """Keeps the most recently used decoded batches of a node, and recently read index rows."""
 
     def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
         self.size_bytes = 0
         self._batches: OrderedDict[tuple[object, int], DecodedBatch] = OrderedDict()
         # By owner, which stands for a partition: the sorted base offsets, and their rows.

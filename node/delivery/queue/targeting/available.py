@@ -12,6 +12,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection
 from heapq import heapify, heappop, heappush
 from itertools import islice
+from weakref import WeakSet
 
 from node.delivery.queue.scheduling.ready_rows import ReadyRows
 from node.delivery.queue.targeting.equality_index import EqualityIndex
@@ -45,6 +46,11 @@ class AvailableRows:
         self._blocks: dict[int, dict[int, None]] = {}  # row ids by block; no block is empty
         self._block_order: list[int] = []  # the keys of `_blocks`, sorted
         self._blocks_of: dict[int, range] = {}  # by row
+        self._lanes = WeakSet[Lane]()
+        self._removed_rows = 0  # since the lanes were last emptied
+
+    def add_lane(self, lane: Lane) -> None:
+        self._lanes.add(lane)
 
     def put(self, row_id: int, row: Waiting, bits: int) -> None:
         """Sets which records of a row are available."""
@@ -75,6 +81,12 @@ class AvailableRows:
         if self.bits.pop(row_id, 0):
             del self.rows[row_id]
             self._set_blocks(row_id, range(0))
+            self._removed_rows += 1
+            if not self.bits and self._removed_rows > _STALE_MAX:
+                # Lanes drop rows only while they are used, which may never follow a purge.
+                self._removed_rows = 0
+                for lane in self._lanes:
+                    lane.clear()
 
     def block_from(self, offset: int) -> tuple[int, Collection[int]]:
         """Returns the end and the rows of the first block that has records from `offset` on."""
@@ -131,7 +143,7 @@ class Lane:
     other lanes. When `mask` reveals records again, the owner must call `queue` for their row.
     """
 
-    __slots__ = ("_available", "_heap", "_mask", "_queued", "bits")
+    __slots__ = ("__weakref__", "_available", "_heap", "_mask", "_queued", "bits")
 
     def __init__(self, available: AvailableRows, mask: Callable[[int], int] | None = None) -> None:
         self.bits: dict[int, int] = {}  # the added records, by row id
@@ -139,6 +151,12 @@ class Lane:
         self._mask = mask
         self._heap: list[Head] = []
         self._queued: dict[int, int] = {}  # the offset of each row's valid entry in the heap
+        available.add_lane(self)
+
+    def clear(self) -> None:
+        self.bits.clear()
+        self._heap.clear()
+        self._queued.clear()
 
     def add(self, row_id: int, bits: int) -> None:
         if len(self.bits) > 2 * len(self._available.bits) + _STALE_MAX:

@@ -17,7 +17,7 @@ class OpenWireServer(ProtocolServer):
     closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port) -> None:
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__("openwire", node, port, idle_s=LOGIN_S_MAX, budget=budget)
         self.destinations = Destinations(node, self.tasks)
 

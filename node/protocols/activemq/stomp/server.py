@@ -40,7 +40,7 @@ class StompServer(ProtocolServer):
     closes_on_drain = True
 
     def __init__(self, node: ServerParts, port: Port, name: str = "stomp") -> None:
-        budget = MemoryBudget(node.sending, receiving_bytes_max=RECEIVING_BYTES_MAX)
+        budget = MemoryBudget(node.sending, node.input, receiving_bytes_max=RECEIVING_BYTES_MAX)
         super().__init__(name, node, port, idle_s=LOGIN_S_MAX, budget=budget)
         self.destinations = Destinations(node, self.tasks)
 

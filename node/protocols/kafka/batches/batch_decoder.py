@@ -27,6 +27,7 @@ from node.api.records import (
     BatchLimits,
     is_ordinary_name,
 )
+from node.base.records.wire_fields import field_head
 from node.protocols.kafka.batches import batch_format
 from node.protocols.kafka.batches.batch_format import (
     HEADER_BYTES,
@@ -167,7 +168,11 @@ class KafkaBatchDecoder:
     def _transcode(self, chunk: memoryview, count: int) -> Iterator[bytes]:
         """Yields the `RecordList` of the `count` records that follow those decoded so far."""
         for encoded in self._chunk_steps(chunk, count):
-            yield OpaqueRecordList(records=encoded).SerializeToString() if encoded else b""
+            if len(encoded) == 1:  # It may be large, and protobuf would copy it three times.
+                head = field_head(OpaqueRecordList.RECORDS_FIELD_NUMBER, len(encoded[0]))
+                yield head + encoded[0]
+            else:
+                yield OpaqueRecordList(records=encoded).SerializeToString() if encoded else b""
 
     def _chunk_steps(self, chunk: memoryview, count: int) -> Iterator[list[bytes]]:
         """Yields the serialized records of each step."""
