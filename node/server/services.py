@@ -134,6 +134,7 @@ from node.messaging.policies.arrivals import ArrivalEstimator
 from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.service import PolicyService
 from node.messaging.policies.sweeper import PolicySweeper
+from node.messaging.queues.counting import QueueCounter
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.declarations import QueueDeclarations
@@ -442,8 +443,9 @@ class Services:
         inspector = TransientInspector(cluster, router, transient)
         readers = TopicReaders(self._reading, router.load, router.catalog, self._time, tasks)
         streams = StreamViews(cluster, router, readers)
+        counter = QueueCounter(cluster, router, dispatchers, streams)
         self._queues = NamedQueues(
-            router.catalog, replicated, streams, transient, inspector, refused
+            router.catalog, replicated, streams, transient, inspector, refused, counter
         )
         self._transactions = TransactionService(
             cluster,

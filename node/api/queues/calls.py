@@ -69,6 +69,10 @@ class QueueApi(NamedQueueApi):
             infos = sorted(infos, key=lambda info: ranks[info.namespace, info.name])
         return queues_pb2.ListQueuesResponse(queues=infos, next_page_token=token)
 
+    def is_down(self, name: str, context: RequestContext, namespace: str = "") -> bool:
+        """Tells a queue that has no leader from one whose counts are only late."""
+        return self._service.is_down(context.queue_key(name, namespace))
+
     async def find(
         self, name: str, context: RequestContext, *, fresh: bool = False
     ) -> Queue | None:

@@ -47,6 +47,7 @@ class TopologyApi:
         self.listeners = topology.listeners
         self.active_nodes = topology.active_nodes
         self.node_of = self._catalog.machine_of
+        self.raft_group_of = self._catalog.host_of
         self.takes_replicas = topology.takes_replicas
         self.partition_replicas = topology.partition_replicas
         self.moves = topology.moves

@@ -80,5 +80,9 @@ class Deadline:
         margin_s = min(MARGIN_S_MAX, MARGIN_SHARE * remaining)
         return cls(max(0.0, remaining - rounded_s - margin_s))
 
+    def half(self) -> Deadline:
+        """Returns the deadline for a step that must leave time for the rest of the request."""
+        return Deadline(self.left_s() / 2)
+
     def left_s(self) -> float:
         return max(0.0, self.at - asyncio.get_running_loop().time())

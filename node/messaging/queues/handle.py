@@ -74,6 +74,9 @@ class QueueHandle(Protocol):
 
 def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
     """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
+    if request.if_unused and not info.HasField("consumers"):
+        text = f"a node has not reported its consumers of queue {request.name!r}"
+        return RequestRefused("OPERATION_CONFLICT", text, retriable=True)
     if request.if_unused and info.consumers:
         condition = "if_unused"
         text = "in use"

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.fan_out import ask_all
 from node.base.work.runners import PacedItems
+from node.messaging.queues.counting import QueueCounter
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import NamedQueue
@@ -36,7 +36,6 @@ from node.store.shared.openings import DECLARATION_MS_MAX
 from quorumq.v1 import queues_pb2 as pb
 
 _DECLARE_ATTEMPTS_MAX = 5  # if other callers create or delete the queue meanwhile
-_LIST_COUNTS_TIMEOUT_S = 2.0
 
 
 @dataclass(eq=False)
@@ -53,6 +52,7 @@ class NamedQueues:
     transient: TransientQueues
     inspector: TransientInspector
     refused: RefusedCopies
+    counter: QueueCounter
 
     def __post_init__(self) -> None:
         self.declarations = self.replicated.declarations
@@ -177,28 +177,37 @@ class NamedQueues:
         return await queue.delete(request, call)
 
     async def count_exclusive(self, key: str) -> int | None:
-        """Returns the messages that would end with an exclusive queue, if there is one."""
+        """Returns the messages that would end with an exclusive queue, or None if there is no such
+        queue or its node does not answer."""
         if (target := self.transient.directory.get(key)) is None:
             return None
         (info,) = await self.inspector.describe([target])
+        if not info.HasField("ready_messages"):
+            return None
         return info.ready_messages + info.delayed_messages + info.unacknowledged_messages
 
     async def describe_all(
         self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
     ) -> Sequence[pb.QueueInfo]:
-        """Asks each node once about its exclusive queues, and leaves out counts that are late."""
-        replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
-        deadline = Deadline(min(_LIST_COUNTS_TIMEOUT_S, Deadline.of(call).left_s()))
-        infos = [queue.settings() async for queue in PacedItems(replicated, MATCHED_PER_TURN)]
-        if with_counts:
-            counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
-            for index, answer in enumerate(counted):
-                if isinstance(answer, pb.QueueInfo):
-                    infos[index] = answer
+        """Leaves out late counts. Each wait for them may take half of the remaining time."""
         exclusive = [queue for queue in queues if isinstance(queue, ExclusiveQueue)]
-        infos += await self.inspector.describe([queue.target for queue in exclusive])
-        await self.add_refusals([*replicated, *exclusive], infos, call)
+        targets = [queue.target for queue in exclusive]
+        infos = await self.inspector.describe(targets, Deadline.of(call).half())
+        replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
+        if with_counts:
+            infos += await self.counter.describe(replicated, call, Deadline.of(call).half())
+        else:
+            infos += [one.settings() async for one in PacedItems(replicated, MATCHED_PER_TURN)]
+        await self.add_refusals([*exclusive, *replicated], infos, call)
         return sorted(infos, key=lambda info: (info.namespace, info.name))
+
+    def is_down(self, key: str) -> bool:
+        """Returns whether a queue lacks a leader that this node reaches. For an exclusive queue,
+        that is the node which holds it."""
+        queue = self.known(key)
+        if isinstance(queue, ExclusiveQueue):
+            return not self.replicated.router.reaches(queue.target.node_id)
+        return isinstance(queue, ReplicatedQueue) and not self.counter.has_leaders(queue)
 
     async def describe_exclusive(
         self, namespace: str

@@ -9,6 +9,9 @@ _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _PIECE_CHARACTERS = 256 << 10
 # A document that is rendered from more bytes than this may take too long for one call.
 _WHOLE_BYTES_MAX = 256 << 10
+# A long list of items that average at most this size is encoded many items at a time.
+_SMALL_ITEM_BYTES_MAX = 512
+_SMALL_ITEMS_PER_PIECE = 64
 
 
 def encode(document: object, size: int = 0) -> bytes:
@@ -17,7 +20,18 @@ def encode(document: object, size: int = 0) -> bytes:
         return b""
     if size <= _WHOLE_BYTES_MAX:
         return f"{_encode(document)}\n".encode()
-    return b"".join([*(piece.encode() for piece in _pieces(document, 0)), b"\n"])
+    if isinstance(document, list) and size <= len(document) * _SMALL_ITEM_BYTES_MAX:
+        pieces = _pieces_of_small_items(document)
+    else:
+        pieces = _pieces(document, 0)
+    return b"".join([*(piece.encode() for piece in pieces), b"\n"])
+
+
+def _pieces_of_small_items(items: list[object]) -> Iterator[str]:
+    for first in range(0, len(items), _SMALL_ITEMS_PER_PIECE):
+        yield "," if first else "["
+        yield _encode(items[first : first + _SMALL_ITEMS_PER_PIECE])[1:-1]
+    yield "]"
 
 
 def _pieces(value: object, depth: int) -> Iterator[str]:

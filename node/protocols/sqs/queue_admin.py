@@ -34,6 +34,7 @@ _COUNTS = (
     "ApproximateNumberOfMessagesNotVisible",
     "ApproximateNumberOfMessagesDelayed",
 )
+_COUNT_ATTEMPTS_MAX = 2
 _READABLE = WRITABLE | {*_COUNTS, "All", "QueueArn", "CreatedTimestamp", "LastModifiedTimestamp"}
 
 
@@ -191,9 +192,13 @@ class QueueAdministration(QueueOperations):
             name=queue.queue.subscription,
             subscription_id=queue.queue.subscription_id,
             refresh=True,
-            accept_stale=True,
         )
-        response = await self._api.admin.describe_subscription(request, call.context)
+        # This node's replica may lag, so it stands in only for a missing leader, not a slow one.
+        for _ in range(_COUNT_ATTEMPTS_MAX):
+            request.accept_stale = self._api.queues.is_down(queue.name, call.context)
+            response = await self._api.admin.describe_subscription(request, call.context)
+            if not any(partition.error.retriable for partition in response.partitions):
+                break
         visible = 0
         in_flight = 0
         delayed = 0

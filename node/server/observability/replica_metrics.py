@@ -75,6 +75,8 @@ _TOPIC_GAUGES = {
     "apply_lag_entries": "Committed entries of the topic that this node has not applied yet.",
     "producers": "Producers known in the partitions of the topic that this node leads.",
 }
+# These have no series while a partition has not been read, since 0 would look like an empty topic.
+_READ_TOPIC_GAUGES = frozenset(("backlog_records", "backlog_bytes", "producers"))
 _RANKED_TOPIC_GAUGES = (
     "under_replicated_partitions",
     "backlog_bytes",
@@ -204,6 +206,7 @@ class _Scrape:
         sums["apply_lag_entries"] += unapplied
         if group.is_leader:
             sums["leaders"] += 1
+            sums["unread"] += reading is None
             factor = 0 if topic is None else topic.replication_factor
             sums["under_replicated_partitions"] += self._cluster.replicas_at_work(group) < factor
         if topic is not None and reading is not None:
@@ -257,7 +260,11 @@ class _Scrape:
                 "controller_leader", "1 while this node leads the controller, else 0.", leads
             )
         for name, meaning in _TOPIC_GAUGES.items():
-            by_topic = {topic: sums[name] for topic, sums in self._topics.items()}
+            by_topic = {
+                topic: sums[name]
+                for topic, sums in self._topics.items()
+                if not (sums["unread"] and name in _READ_TOPIC_GAUGES)
+            }
             yield gauge(f"topic_{name}", meaning, by_topic, "topic")
         yield gauge("topic_leaderless_partitions", _LEADERLESS, self._leaderless, "topic")
         yield from self._subscriptions.families()

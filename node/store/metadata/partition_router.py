@@ -26,6 +26,7 @@ from cluster.api import (
     peer_method,
 )
 from cluster.interfaces import CorruptRow, StorageError
+from cluster.tasks import TaskGroup
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, not_enabled
 from node.base.rpc.fan_out import ask_all
@@ -71,6 +72,7 @@ _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
 _REFRESH_TIMEOUT_S = 1.0
+_REACHABILITY_POLL_S = 0.25  # No event reports that a node has become unreachable.
 
 
 class PartitionRouter:
@@ -418,6 +420,21 @@ class PartitionRouter:
             return await self.ask(group_id, operation, request, deadline)
 
         return await ask_all(group_ids, ask, comes_last=self.is_leaderless)
+
+    async def ask_node(
+        self, node_id: int, method: PeerMethod[Q, R], request: Q, deadline: Deadline
+    ) -> R | None:
+        """Works like `PeerCalls.try_ask`, but stops waiting once the node is unreachable. A long
+        deadline thus gives time to a slow node, and loses none to one that has failed."""
+        try_ask = partial(self._cluster.calls.try_ask, node_id, method, request, deadline.left_s())
+        if node_id == self.node_id:
+            return await try_ask()
+        async with TaskGroup("ask-node") as tasks:
+            asking = tasks.start(try_ask(), name=method.name)
+            while self.reaches(node_id) and not asking.done():
+                await asyncio.wait([asking], timeout=_REACHABILITY_POLL_S)
+            tasks.cancel()
+        return None if asking.cancelled() else asking.result()
 
     async def _choose_node(
         self, group_id: int, operation: PartitionOperation[Q, R], deadline: Deadline, attempts: int

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from cluster.controller.model import Operation, OperationKind
 from node.base.rpc.errors import KIND_OF
 from node.store.metadata.catalog_access import public_reason
@@ -19,10 +21,22 @@ _NO_LIMIT = ("retention_bytes", "retention_ms", "dedup_window_ms", *TIERING_FIEL
 
 def topic_config(topic: Topic) -> pb.TopicConfig:
     """Returns the effective settings, including the defaults."""
-    config = with_defaults(pb.TopicConfig.FromString(topic.settings))
-    config.partitions = topic.partitions
-    config.replication_factor = topic.replication_factor
-    if topic.is_shared:
+    config = pb.TopicConfig()
+    config.CopyFrom(cached_topic_config(topic))
+    return config
+
+
+def cached_topic_config(topic: Topic) -> pb.TopicConfig:
+    """Works like `topic_config`, but the caller must not modify the result."""
+    return _config(topic.settings, topic.partitions, topic.replication_factor, topic.is_shared)
+
+
+@lru_cache(maxsize=64)  # The topics of a long list have few different settings.
+def _config(settings: bytes, partitions: int, factor: int, is_shared: bool) -> pb.TopicConfig:
+    config = with_defaults(pb.TopicConfig.FromString(settings))
+    config.partitions = partitions
+    config.replication_factor = factor
+    if is_shared:
         config.placement = pb.PLACEMENT_SHARED
     for name in _NO_LIMIT:
         if not getattr(config, name):

@@ -564,6 +564,15 @@ class SharedStore(PartitionStore):
             return not self.exists(number)
         return False
 
+    def is_resting(self, number: int, now_ms: int) -> bool:
+        """Returns whether the leader has no work yet in an instance that nothing holds. Unlike
+        `is_parked`, it does not wait for the parking to be logged. Raises CorruptRow."""
+        if number in self.held or number in self.sealed:
+            return False
+        if number in self.parking:
+            return not 0 < self.parking[number] <= now_ms
+        return number not in self.awake and not 0 < self.due_at_ms(number) <= now_ms
+
     def is_new(self, number: int) -> bool:
         """Returns whether this replica may propose the first command of an instance that nothing
         holds. Raises CorruptRow."""

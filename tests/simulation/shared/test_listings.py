@@ -234,3 +234,17 @@ async def test_the_storage_quota_counts_parked_and_busy_topics(s):
         await fill()
     await s.manage.admin.delete_topic(pb.DeleteTopicRequest(name="depot/a"), root())
     assert await stored_bytes() == pytest.approx(30_000, rel=0.01)
+
+
+@pytest.mark.longer
+@with_api(nodes=1)
+async def test_a_parked_topic_has_no_backlog_series_until_it_is_read(cluster, *, monkeypatch):
+    readers = [(broker, InstanceReader(broker.router)) for broker in cluster.brokers()]
+    queue = Declared(cluster, "a")
+    await queue.declare()
+    await queue.publish(b"job")
+    await until_parked(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(metrics, "READING_S", 0)
+        assert "default/a" not in await gauge(readers, "topic_backlog_records")
+    assert (await gauge(readers, "topic_backlog_records"))["default/a"] == 1

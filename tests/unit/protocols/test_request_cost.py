@@ -42,6 +42,11 @@ def test_a_large_document_is_encoded_in_pieces_with_the_same_result():
     assert max(map(len, json_output._pieces(document, 0))) < len(text)
 
 
+def test_a_long_list_of_small_items_is_encoded_with_the_same_result():
+    items = [{"name": f"é{number}", "members": [1, 2]} for number in range(1_000)]
+    assert json_output.encode(items, 300 * len(items)) == json_output.encode(items)
+
+
 def test_a_made_up_death_history_is_not_parsed():
     def parsed(deaths):
         return parse_deaths(DeathHistory(deaths=deaths).SerializeToString())

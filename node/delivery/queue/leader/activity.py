@@ -6,6 +6,8 @@ import asyncio
 from collections import deque
 
 from node.delivery.queue.leader.context import QueueContext
+from node.partition.queues.queue import Queue
+from node.store.replica.store import PartitionStore
 from quorumq.v1 import queues_pb2 as pb
 
 WINDOW_S = 10.0
@@ -58,3 +60,18 @@ class ActivityMeter:
     def _totals(self) -> _Totals:
         queue = self._queue
         return self._store.machine.next_offset, queue.delivered_records, queue.acknowledged_records
+
+
+def parked_activity(store: PartitionStore, queue: Queue, now_ms: int) -> pb.QueueActivity:
+    """Reports on a queue that has no meter because it is not loaded. Such a queue has no consumers,
+    but still takes messages. Raises CorruptRow."""
+    machine = store.machine
+    activity = pb.QueueActivity()
+    activity.published.total = machine.next_offset
+    activity.delivered.total = queue.delivered_records
+    activity.acknowledged.total = queue.acknowledged_records
+    since_ms = now_ms - int(WINDOW_S * 1000)
+    if machine.next_offset and machine.wall_time_ms >= since_ms:
+        recent_records = machine.next_offset - store.offset_appended_at(since_ms)
+        activity.published.per_second = recent_records / WINDOW_S
+    return activity

@@ -26,6 +26,7 @@ from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import QUEUE_UPDATE_US
 from node.delivery.queue.leader.leader_table import LeaderTable
+from node.delivery.queue.leader.lifetime import Usage
 from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader
 from node.delivery.queue.leader.queue_timers import QueueTimers
 from node.delivery.queue.leader.update_requests import UpdateRequests
@@ -91,6 +92,28 @@ class Dispatcher:
             )
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return self._leaders.by_number[queue.number]
+
+    def resting_leader(self, subscription_id: str) -> QueueLeader | None:
+        """Returns a queue's leader if an update would neither change its counts nor find that it is
+        to be deleted. Unlike `queue`, it causes no work."""
+        leaders = self._leaders
+        machine = self.local.store.machine
+        queue = machine.queues.get(subscription_id)
+        leader = None if queue is None else leaders.by_number.get(queue.number)
+        if leader is None or self.has_ended or self.term != self.local.store.leader_term:
+            return None
+        leaders.follow_settings()
+        requests = self._requests
+        if self._is_run_scheduled or self._in_flight or requests.pending or requests.lingering:
+            return None
+        if leader.lifetime.abandon_if_due() or leader.lifetime.usage != Usage.IN_USE:
+            return None
+        end = machine.stable_offset
+        is_behind = leaders.idle.get(leader.queue.number, end) != end
+        if leader.queue.backlog_records(end) and (is_behind or not leader.is_unused):
+            return None
+        due_ms = leader.next_due_ms(self.local.store.stamp())
+        return leader if due_ms is None or due_ms > 0 else None
 
     def report_damage(self) -> None:
         """Notifies the consumers that receive nothing because of damage that cannot be repaired."""

@@ -117,6 +117,13 @@ class DispatcherRegistry:
             self._refuse_if_opening(dispatcher.local, subscription_id)
         return dispatcher.local, dispatcher.queue(subscription_id)
 
+    def resting_leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader | None:
+        """See `Dispatcher.resting_leader`. It does not delay the unloading of an instance."""
+        dispatcher = self._dispatchers.get(local.group_id)
+        if dispatcher is None or dispatcher.local is not local:
+            return None
+        return dispatcher.resting_leader(subscription_id)
+
     def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
         if not local.store.machine.applied_index and local.opening is not None:

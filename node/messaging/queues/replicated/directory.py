@@ -7,6 +7,7 @@ refers to a placeholder instead.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
@@ -14,7 +15,7 @@ from functools import lru_cache
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.policies.subjects import definition_of
-from node.store.metadata.public_rows import topic_config
+from node.store.metadata.public_rows import cached_topic_config
 from node.store.metadata.subscription_names import subscription_name
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER, SubscriptionKind, namespace_of
@@ -59,10 +60,10 @@ class QueueDirectory:
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._version = 0
-        self._queues: dict[str, NamedQueue] = {}
+        self._queues = OrderedDict[str, NamedQueue]()
 
     def get(self, key: str) -> NamedQueue | None:
-        if self._version != self._catalog.alterations or len(self._queues) > CACHED_QUEUES_MAX:
+        if self._version != self._catalog.alterations:
             self._version = self._catalog.alterations
             self._queues.clear()
         queue = self._queues.get(key)
@@ -70,6 +71,8 @@ class QueueDirectory:
             queue = self._build(key)
             if queue is not None:
                 self._queues[key] = queue
+            if len(self._queues) > CACHED_QUEUES_MAX:
+                self._queues.popitem(last=False)
         return queue
 
     def of_topic(self, name: str) -> Iterator[NamedQueue]:
@@ -135,7 +138,7 @@ class QueueDirectory:
             partitions=topic.partitions,
             subscription=row.name,
             subscription_id=row.subscription_id,
-            topic_config=topic_config(topic),
+            topic_config=cached_topic_config(topic),
             subscription_config=_subscription_config(row.kind, row.settings),
             attributes=dict(definition.attributes),
             revision=stored.revision if stored else 0,

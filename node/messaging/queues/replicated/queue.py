@@ -95,6 +95,7 @@ class ReplicatedQueue:
         self.storage_id = row.topic_id
         self.resource = row.topic
         self.subscription = row.subscription
+        self.subscription_id = row.subscription_id
         self._row = row
         self._services = services
         self._recent = recent

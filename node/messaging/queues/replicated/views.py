@@ -122,7 +122,7 @@ class QueueViews:
             catalog = self.router.catalog
             find = self.dispatchers.queue_leader
             queue, _ = view_queue(catalog, find, local, request.subscription_id)
-            return _stored_counts(local, queue)
+            return stored_counts(local, queue)
         leader = await self._leader(local, request.subscription_id)
         if request.session_id:
             return await _counts_of_session(leader, request.session_id)
@@ -198,6 +198,13 @@ async def _counts(
     if renew:
         leader.lifetime.renew()
         await leader.idle_mark.record_use()
+    return leader_counts(local, leader, is_poll=is_poll)
+
+
+def leader_counts(
+    local: LocalReplica, leader: QueueLeader, *, is_poll: bool = False
+) -> pb.QueueInfo:
+    """Counts a queue as of its leader's latest update."""
     blocking = blocking_transaction(local)
     reserved = leader.reserves.records  # These are leased ahead, and still wait for a consumer.
     return pb.QueueInfo(
@@ -213,8 +220,8 @@ async def _counts(
     )
 
 
-def _stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
-    """Counts a read-only queue from its stored state, in which due records are still delayed."""
+def stored_counts(local: LocalReplica, queue: Queue) -> pb.QueueInfo:
+    """Counts a queue from its stored state, in which due records are still delayed."""
     backlog = queue.backlog_records(local.store.machine.stable_offset)
     return pb.QueueInfo(
         ready_messages=backlog - queue.delayed_records,

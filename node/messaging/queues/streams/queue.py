@@ -93,6 +93,10 @@ class StreamQueue(ReplicatedQueue):
     ) -> pb.QueueInfo | None:
         """Only counts, whatever the operation, since a stream is never deleted automatically."""
         info = await super()._counted(self._views.count, request, call, deadline)
-        if info is not None:
-            info.consumers = await self._views.count_consumers(self.storage_id, deadline)
+        if info is None:
+            return None
+        if (consumers := await self._views.count_consumers(self.storage_id, deadline)) is None:
+            info.ClearField("consumers")
+        else:
+            info.consumers = consumers
         return info

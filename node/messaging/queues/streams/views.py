@@ -6,7 +6,9 @@ from bisect import bisect_left
 from collections import Counter
 from weakref import WeakKeyDictionary
 
-from cluster.api import Cluster, peer_method
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerMethod, peer_method
 from node.base.records.ingest import NUMBER_MAX
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
@@ -14,6 +16,7 @@ from node.delivery.dead_letters.pending import PendingLetters
 from node.messaging.queues.following.readers import TopicReaders
 from node.messaging.queues.streams.options import StartKind, StreamStart
 from node.messaging.queues.streams.redriven import RedrivenRecords
+from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.replica.fetching import Fetcher
@@ -21,10 +24,12 @@ from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
 from node.store.replica.store import PartitionStore
 from node.v1 import consume_pb2 as own
+from node.v1.queue_counts_pb2 import StreamConsumerCounts
+from quorumq.channel import Q, R
 from quorumq.v1.queues_pb2 import QueueInfo
 
 _CONSUMERS = peer_method("stream.consumers", own.StreamConsumersRequest, QueueInfo)
-_ANSWER_TIMEOUT_S = 1.0
+_ALL_CONSUMERS = peer_method("stream.all_consumers", Empty, StreamConsumerCounts)
 
 
 class StreamViews:
@@ -39,6 +44,7 @@ class StreamViews:
         self._redriven = WeakKeyDictionary[PartitionStore, RedrivenRecords]()
         self._locate = router.offer("stream.locate", _locate)
         cluster.calls.serve(_CONSUMERS, self._serve_consumers)
+        cluster.calls.serve(_ALL_CONSUMERS, self._serve_all_consumers)
 
     async def offset_of(self, topic: Topic, start: StreamStart, deadline: Deadline) -> int:
         """Returns the offset of a start, clamped between the stream's first and next offset."""
@@ -65,17 +71,37 @@ class StreamViews:
         if not self._consumers[topic_id]:
             del self._consumers[topic_id]
 
-    async def count_consumers(self, topic_id: str, deadline: Deadline) -> int:
-        """Adds up the consumers of all nodes that answer in time, since no leader knows them."""
-        cluster = self._cluster
+    async def count_consumers(self, topic_id: str, deadline: Deadline) -> int | None:
+        """Adds up the consumers of all nodes that answer in time, since no leader knows them.
+        Returns None instead of 0 if a reachable node has not answered."""
         request = own.StreamConsumersRequest(topic_id=topic_id)
-        timeout_s = min(_ANSWER_TIMEOUT_S, deadline.left_s() / 2)
-        answers = await ask_all(
-            list(filter(cluster.is_alive, cluster.peers)),
-            lambda node_id: cluster.calls.try_ask(node_id, _CONSUMERS, request, timeout_s),
-        )
-        elsewhere = sum(one.consumers for one in answers if isinstance(one, QueueInfo))
-        return self._consumers[topic_id] + elsewhere
+        answers = await self._ask_peers(_CONSUMERS, request, deadline)
+        total = self._consumers[topic_id] + sum(one.consumers for one in answers if one)
+        return total if total or all(answers) else None
+
+    async def count_all_consumers(self, deadline: Deadline) -> Counter[str] | None:
+        """Returns the consumers by topic id, or None if a reachable node has not answered."""
+        total = self._consumers.copy()
+        for answer in await self._ask_peers(_ALL_CONSUMERS, Empty(), deadline):
+            if answer is None:
+                return None
+            total.update(dict(answer.consumers))
+        return total
+
+    async def _ask_peers(
+        self, method: PeerMethod[Q, R], request: Q, deadline: Deadline
+    ) -> list[R | None]:
+        """Returns the answer of each reachable node, or None in its place if it is late."""
+        within = deadline.half()
+        answers: list[R | None] = []
+
+        async def ask(node_id: int) -> None:
+            answer = await self._router.ask_node(node_id, method, request, within)
+            if answer is not None or self._router.reaches(node_id):
+                answers.append(answer)
+
+        await ask_all(list(self._cluster.peers), ask)
+        return answers
 
     async def _count(self, local: LocalReplica, request: own.CountQueueRequest) -> QueueInfo:
         """Counts the stream's messages, without those that a redrive has taken or returned."""
@@ -85,15 +111,23 @@ class StreamViews:
             redriven = self._redriven.setdefault(local.store, RedrivenRecords())
             await redriven.scan(local.store)
             returned = redriven.count(local.store)
-        stored = PendingLetters(self._router.catalog, local, with_settled=True).count()
-        info = QueueInfo(ready_messages=max(0, stored - returned), delayed_messages=0)
-        if (blocking := blocking_transaction(local)) is not None:
-            info.withheld_messages = blocking.withheld_records
-            info.blocking_transaction_id = blocking.transaction_id
-        return info
+        return stream_counts(self._router.catalog, local, returned)
 
     async def _serve_consumers(self, request: own.StreamConsumersRequest) -> QueueInfo:
         return QueueInfo(consumers=self._consumers[request.topic_id])
+
+    async def _serve_all_consumers(self, _request: Empty) -> StreamConsumerCounts:
+        return StreamConsumerCounts(consumers=self._consumers)
+
+
+def stream_counts(catalog: TopicCatalog, local: LocalReplica, returned: int = 0) -> QueueInfo:
+    """Counts the stored messages of a stream, less the `returned` ones. Raises CorruptRow."""
+    stored = PendingLetters(catalog, local, with_settled=True).count()
+    info = QueueInfo(ready_messages=max(0, stored - returned), delayed_messages=0)
+    if (blocking := blocking_transaction(local)) is not None:
+        info.withheld_messages = blocking.withheld_records
+        info.blocking_transaction_id = blocking.transaction_id
+    return info
 
 
 def _clamped(number: int) -> int:

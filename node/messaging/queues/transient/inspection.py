@@ -38,8 +38,11 @@ class TransientInspector:
         cluster.calls.serve(_DESCRIBE, self._serve_describe)
         cluster.calls.serve(_DISCARD, self._serve_discard)
 
-    async def describe(self, targets: Sequence[TransientTarget]) -> list[QueueInfo]:
-        """Describes each queue, without settings and counts if its node does not answer soon."""
+    async def describe(
+        self, targets: Sequence[TransientTarget], deadline: Deadline | None = None
+    ) -> list[QueueInfo]:
+        """Describes each queue, without settings and counts if its node does not answer in time."""
+        within = deadline or Deadline(_ANSWER_TIMEOUT_S)
         infos = {
             target.token: QueueInfo(
                 name=target.name,
@@ -52,9 +55,7 @@ class TransientInspector:
         async def ask(node_id: int) -> None:
             tokens = [target.token for target in targets if target.node_id == node_id]
             request = pb.TransientDescribeRequest(tokens=tokens)
-            if answer := await self._cluster.calls.try_ask(
-                node_id, _DESCRIBE, request, _ANSWER_TIMEOUT_S
-            ):
+            if answer := await self._router.ask_node(node_id, _DESCRIBE, request, within):
                 for held in answer.queues:
                     infos[held.token].MergeFrom(held.queue)
 

@@ -80,7 +80,7 @@ class ExclusiveQueue:
                 return None
             if renew:
                 owned.touch()
-        return (await self._inspector.describe([self.target]))[0]
+        return (await self._inspector.describe([self.target], Deadline.of(call).half()))[0]
 
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         assert spec.config is not None, "an exclusive queue has typed settings"

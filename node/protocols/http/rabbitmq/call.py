@@ -112,13 +112,13 @@ class ManagementCall:
         """Returns whether the virtual hosts in scope have too many queues for one document."""
         return not self.api.queues.is_surveyed(self.namespace or None)
 
-    async def queues(self, *, containing: str = "") -> list[QueueInfo]:
+    async def queues(self, *, containing: str = "", with_counts: bool = False) -> list[QueueInfo]:
         """Returns the queues in scope.
 
         With `has_many_queues`, it returns only those whose names include `containing`, and raises
         RequestRefused QUOTA if that text is empty or matches too many.
         """
-        request = ListQueuesRequest(**self.scope)
+        request = ListQueuesRequest(with_counts=with_counts, **self.scope)
         if not self.has_many_queues:
             return await self.all_pages(self.api.queues.list_queues, request, "queues")
         request.name_contains = containing

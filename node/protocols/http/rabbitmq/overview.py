@@ -126,7 +126,8 @@ async def add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> s
 
     Returns the namespaces that have a queue whose counts are unknown.
     """
-    uncounted = set()
+    exclusive = (queue for queue in queues if not queue.topic)
+    uncounted = {queue.namespace for queue in exclusive if not queue.HasField("ready_messages")}
     by_subscription = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
     topics = sorted({topic for topic, _ in by_subscription})
     for part in slices(topics, _TOPICS_PER_CALL):
@@ -135,7 +136,7 @@ async def add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> s
             if (queue := by_subscription.get((sample.topic, sample.name))) is not None:
                 queue.ready_messages = sample.backlog_records
                 queue.unacknowledged_messages = sample.leased_records
-                if sample.is_unknown:
+                if sample.is_partial:
                     uncounted.add(queue.namespace)
     return uncounted
 

@@ -1,16 +1,18 @@
 """Serves /api/queues.
 
 A queue's JSON object has three parts: its settings from the catalog, the nodes of its replicas, and
-its counts. Only its leader knows the counts, so a list asks for them after filtering and paging.
+its counts. Only its leader knows the counts, so a paged list asks only for those of its page.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cache, lru_cache, partial
 
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
+from node.base.work.runners import PacedItems
 from node.base.work.steps import slices
 from node.protocols.amqp import arguments
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
@@ -24,6 +26,7 @@ from node.protocols.http.json_input import JsonObject
 from node.protocols.http.rabbitmq import listing
 from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content
 from node.protocols.http.rabbitmq.connections import consumer_items
+from node.protocols.http.request_parts import TIMEOUT_HEADER
 from node.protocols.rabbitmq_import.policy_json import effective_definition, own_policy_identity
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.policies_pb2 import Policy
@@ -31,9 +34,12 @@ from quorumq.v1.policies_pb2 import Policy
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
 _COUNT_FIELDS = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
 _NODE_FIELDS = ("node", "leader", "members", "online")
+_QUEUES_PER_TURN = 128
 
 # Returns the effective definition for a namespace, a policy's name and an operator policy's name.
 _Definitions = Callable[[str, str, str], JsonObject]
+_Key = tuple[str, str]  # the virtual host and the name
+_Listed = tuple[JsonObject, pb.QueueInfo]
 
 
 async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
@@ -45,19 +51,28 @@ async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
 
 
 async def list_queues(call: ManagementCall) -> JsonReply:
+    if TIMEOUT_HEADER not in call.exchange.request.headers:
+        # Without a deadline, each part of a long list gets the broker's default time.
+        call.exchange.context = replace(call.context, deadline=None)
+    is_paged = "page" in call.query
     # The name filter applies only to paged lists. The broker can apply a plain text early.
-    is_searched = "page" in call.query and not call.is_set("use_regex")
-    infos = await call.queues(containing=call.query.get("name", "") if is_searched else "")
+    is_searched = is_paged and not call.is_set("use_regex")
+    are_counted = _wants_counts(call) and not is_paged
+    infos = await call.queues(
+        containing=call.query.get("name", "") if is_searched else "", with_counts=are_counted
+    )
     definitions = await _definitions(call, infos)
     items = await call.convert(len(infos), lambda: [_settings(one, definitions) for one in infos])
-    by_name = {(item["vhost"], item["name"]): info for item, info in zip(items, infos, strict=True)}
-    return await listing.listed(call, items, partial(_complete, call, by_name))
+    by_name = {_key_of(item): info for item, info in zip(items, infos, strict=True)}
+    complete = partial(_complete, call, by_name, are_counted=are_counted)
+    return await listing.listed(call, items, complete)
 
 
 async def get_queue(call: ManagementCall) -> JsonReply:
     info = await _counted_queue(call, call.path["name"])
-    item = _settings(info, await _definitions(call, [info])) | _counts(info)
+    item = _settings(info, await _definitions(call, [info]))
     await _add_nodes(call, [(item, info)])
+    await _add_counts(call, [(item, info)])
     if not call.is_set("disable_stats") and listing.wants(call, ["consumer_details"]):
         item["consumer_details"] = await consumer_items(call, info.name)
     return listing.single(call, item, size=info.consumers * ITEM_BYTES)
@@ -112,44 +127,77 @@ async def _counted_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
         return (await call.api.queues.get_queue(request, call.context)).queue
 
 
+def _key_of(item: JsonObject) -> _Key:
+    return item["vhost"], item["name"]
+
+
+def _wants_counts(call: ManagementCall) -> bool:
+    are_disabled = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
+    return not are_disabled and listing.wants(call, _COUNT_FIELDS)
+
+
 async def _complete(
-    call: ManagementCall, infos: dict[tuple[str, str], pb.QueueInfo], items: list[JsonObject]
+    call: ManagementCall,
+    infos: dict[_Key, pb.QueueInfo],
+    items: list[JsonObject],
+    *,
+    are_counted: bool,
 ) -> None:
     """Adds the nodes and the counts to `items`, as far as the request shows or sorts by them."""
-    by_name = {(item["vhost"], item["name"]): item for item in items}
+    queues = [(item, infos[_key_of(item)]) for item in items]
     if listing.wants(call, _NODE_FIELDS):
-        await _add_nodes(call, [(item, infos[key]) for key, item in by_name.items()])
-    are_counts_disabled = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
-    if are_counts_disabled or not listing.wants(call, _COUNT_FIELDS):
-        return
+        await _add_nodes(call, queues)
+    if _wants_counts(call):
+        await _add_counts(call, queues if are_counted else await _with_counts(call, items))
+
+
+async def _with_counts(call: ManagementCall, items: list[JsonObject]) -> list[_Listed]:
+    by_name = {_key_of(item): item for item in items}
+    queues = []
     for names in slices(sorted({name for _, name in by_name}), PAGE_SIZE_MAX):
         request = pb.ListQueuesRequest(names=names, with_counts=True, **call.scope)
         for info in await call.all_pages(call.api.queues.list_queues, request, "queues"):
             key = vhost_of(info.namespace), info.name
             if key in by_name:  # The name may also exist in other virtual hosts.
-                by_name[key].update(_counts(info))
+                queues.append((by_name[key], info))
+    return queues
 
 
-async def _add_nodes(
-    call: ManagementCall, queues: Iterable[tuple[JsonObject, pb.QueueInfo]]
-) -> None:
+async def _add_counts(call: ManagementCall, queues: Sequence[_Listed]) -> None:
+    """Adds the states and the counts. A queue whose counts are only late is still running."""
+    async for item, info in PacedItems(queues, _QUEUES_PER_TURN):
+        if info.HasField("ready_messages"):
+            item |= _counts(info)
+        else:
+            is_down = call.api.queues.is_down(info.name, call.context, info.namespace)
+            item["state"] = "down" if is_down else "running"
+
+
+async def _add_nodes(call: ManagementCall, queues: Sequence[_Listed]) -> None:
     topology = call.api.admin.topology
 
     def name_of(worker_id: int) -> str:
         return node_name(topology.node_of(worker_id))
 
+    def fields_of(topic: Topic) -> JsonObject:
+        partition = topology.partition_replicas(topic)[0]
+        return {
+            "node": name_of(partition.leader or partition.replicas[0]),
+            "leader": name_of(partition.leader) if partition.leader else None,
+            "members": [*map(name_of, partition.replicas)],
+            "online": [*map(name_of, partition.live_replicas)],
+        }
+
     # A replicated queue is stored in a topic. An exclusive one has none.
-    replicated = {info.topic: item for item, info in queues if info.topic}
-    topics = await topology.find_topics(replicated, call.context, within_s=0, is_for_sending=False)
-    for name, topic in topics.items():
-        if isinstance(topic, Topic):
-            partition = topology.partition_replicas(topic)[0]
-            replicated[name] |= {
-                "node": name_of(partition.leader or partition.replicas[0]),
-                "leader": name_of(partition.leader) if partition.leader else None,
-                "members": [*map(name_of, partition.replicas)],
-                "online": [*map(name_of, partition.live_replicas)],
-            }
+    names = dict.fromkeys(info.topic for _, info in queues if info.topic)
+    topics = await topology.find_topics(names, call.context, within_s=0, is_for_sending=False)
+    by_group: dict[int, JsonObject] = {}  # Shared queues have the nodes of their Raft group.
+    async for item, info in PacedItems(queues, _QUEUES_PER_TURN):
+        if isinstance(topic := topics.get(info.topic), Topic):
+            group_id = topology.raft_group_of(topic.group_ids[0])
+            if group_id not in by_group:
+                by_group[group_id] = fields_of(topic)
+            item |= by_group[group_id]
 
 
 async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _Definitions:
@@ -171,17 +219,14 @@ async def _definitions(call: ManagementCall, infos: Sequence[pb.QueueInfo]) -> _
 def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
     # There is no `delivery_limit`: NServiceBus would answer any value with a new policy.
     # Settings stored beside the queue's arguments are shown as a policy for this queue alone.
-    own = arguments.policy_definition(info.policy)
+    own = arguments.policy_definition(info.policy) if info.HasField("policy") else {}
     own_name = own_policy_identity("queue", info.name)[0] if own else None
     definition = own | definitions(info.namespace, info.policy_name, info.operator_policy_name)
     item = {
         "name": info.name,
         "vhost": vhost_of(info.namespace),
-        "type": arguments.queue_type(info.config),
-        "durable": info.config.durable,
-        "auto_delete": info.config.auto_delete,
+        **_declaration(info.config.SerializeToString()),
         "exclusive": info.HasField("exclusive_node_id"),
-        "arguments": arguments.declared_arguments(info.config),
         "policy": info.policy_name or own_name,
         "operator_policy": info.operator_policy_name or None,
         "effective_policy_definition": definition,
@@ -191,14 +236,21 @@ def _settings(info: pb.QueueInfo, definitions: _Definitions) -> JsonObject:
     return item
 
 
-def _counts(info: pb.QueueInfo) -> JsonObject:
-    if not info.HasField("ready_messages"):  # The leader has not answered.
-        return {"state": "down"}
-    counts = totals_of([info]) | {
-        "state": "running",
-        "messages_delayed": info.delayed_messages,
-        "consumers": info.consumers,
+@lru_cache(maxsize=64)  # The queues of a long list have few different declarations.
+def _declaration(serialized: bytes) -> JsonObject:
+    config = pb.QueueConfig.FromString(serialized)
+    return {
+        "type": arguments.queue_type(config),
+        "durable": config.durable,
+        "auto_delete": config.auto_delete,
+        "arguments": arguments.declared_arguments(config),
     }
+
+
+def _counts(info: pb.QueueInfo) -> JsonObject:
+    counts = totals_of([info]) | {"state": "running", "messages_delayed": info.delayed_messages}
+    if info.HasField("consumers"):
+        counts["consumers"] = info.consumers
     if info.HasField("activity"):
         counts["message_stats"] = _message_stats(info.activity)
     return counts
