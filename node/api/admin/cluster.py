@@ -10,13 +10,14 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import features
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, Leadership, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
 from node.api.admin.transfers import AdminTransfers
@@ -42,6 +43,7 @@ _NODE_REPORT = peer_method("admin.disk", Empty, pb.NodeInfo)
 
 _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
+_ELECTION_S = 1.0
 _FRAGILE_NAMES_MAX = 10
 _GROUPS_PER_TURN = 1_000
 
@@ -68,7 +70,7 @@ class AdminCluster:
     def __post_init__(self) -> None:
         self.transfers = AdminTransfers(self.cluster, self.router, self.access)
         self.cluster.calls.serve(_DELETE, self._delete_here)
-        self.cluster.calls.serve(_CLUSTER_VIEW, lambda _: self._view())
+        self.cluster.calls.serve(_CLUSTER_VIEW, lambda _: self._view(Deadline(_ELECTION_S)))
         self.cluster.calls.serve(_NODE_REPORT, lambda _: self._own_report())
 
     async def get_cluster(self, request: pb.GetClusterRequest, call: Call) -> pb.GetClusterResponse:
@@ -86,17 +88,32 @@ class AdminCluster:
 
     async def leader_view(self, deadline: Deadline) -> pb.GetClusterResponse:
         """Returns the leader's view, or else this node's view without `controller`."""
-        if (leadership := self.router.leadership(CONTROLLER_GROUP_ID)) is not None:
+        election = Deadline(min(_ELECTION_S, deadline.left_s() / 4))
+        if (leadership := await self._leadership(CONTROLLER_GROUP_ID, election)) is not None:
             leader_id, _ = leadership
             timeout_s = min(_CLUSTER_TIMEOUT_S, deadline.left_s() / 2)
             view = await self.cluster.calls.try_ask(leader_id, _CLUSTER_VIEW, Empty(), timeout_s)
             if view:
                 return view
-        view = await self._view()
+        view = await self._view(election)
         view.ClearField("controller")
         return view
 
-    async def _view(self) -> pb.GetClusterResponse:
+    async def _leadership(self, group_id: int, election: Deadline) -> Leadership | None:
+        """Returns a group's leadership. While all nodes run, a missing leader is waited for, since
+        the group has most likely just been created or is being handed over."""
+        leadership = self.router.leadership(group_id)
+        if leadership is None and election.left_s() and self._reaches_all():
+            with suppress(RequestRefused):
+                return await self.router.hold(group_id, election)
+        return leadership
+
+    def _reaches_all(self) -> bool:
+        members = self.access.catalog.members()
+        serving = (one.node_id for one in members if one.state != MemberState.DRAINED)
+        return all(map(self.router.reaches, serving))
+
+    async def _view(self, election: Deadline) -> pb.GetClusterResponse:
         catalog = self.access.catalog
         members = catalog.members()
         reports = list(zip(members, await ask_each(members, self._report_of), strict=True))
@@ -105,11 +122,12 @@ class AdminCluster:
             for member, report in reports
             if report.HasField("under_replicated_partitions")
         }
-        leaders, counts = await self._count(reported)
+        leaders, counts = await self._count(reported, election)
+        controller = await self._leadership(CONTROLLER_GROUP_ID, election)
         workers = [self._node(one, report, leaders[one.node_id]) for one, report in reports]
         return pb.GetClusterResponse(
             cluster_id=shown(catalog.cluster_id),
-            controller=self.router.leader(CONTROLLER_GROUP_ID),
+            controller=self.router.describe_leader(controller),
             nodes=[node_info(catalog, own) for own in by_node(catalog, workers).values()],
             counts=counts,
             clock_jump_ms=self.cluster.time.jump_ms,
@@ -207,7 +225,9 @@ class AdminCluster:
         report.MergeFrom(await calls.ask_member(node_id, REPORT, Empty(), _NODE_TIMEOUT_S))
         return report
 
-    async def _count(self, reported: Mapping[int, int]) -> tuple[Counter[int], pb.ClusterCounts]:
+    async def _count(
+        self, reported: Mapping[int, int], election: Deadline
+    ) -> tuple[Counter[int], pb.ClusterCounts]:
         """Returns the number of leaders by node, and the totals. `reported` has each leader's own
         count of under-replicated partitions. For other leaders, only dead replicas are noticed."""
         catalog = self.access.catalog
@@ -219,7 +239,9 @@ class AdminCluster:
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile
-            leadership = self.router.leadership(group.group_id)
+            leadership = await self._leadership(group.group_id, election)
+            if leadership is None and catalog.is_group_deleted(group.group_id):
+                continue
             if leadership is None:
                 leaderless += 1
             else:
