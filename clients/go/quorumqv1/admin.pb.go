@@ -6797,8 +6797,10 @@ type NodeInfo struct {
 	MemoryLimitBytes          uint64                 `protobuf:"varint,54,opt,name=memory_limit_bytes,json=memoryLimitBytes,proto3" json:"memory_limit_bytes,omitempty"`
 	MemoryUsedBytes           uint64                 `protobuf:"varint,55,opt,name=memory_used_bytes,json=memoryUsedBytes,proto3" json:"memory_used_bytes,omitempty"`
 	MemoryAlarm               bool                   `protobuf:"varint,56,opt,name=memory_alarm,json=memoryAlarm,proto3" json:"memory_alarm,omitempty"`
+	MemoryFull                bool                   `protobuf:"varint,70,opt,name=memory_full,json=memoryFull,proto3" json:"memory_full,omitempty"`
 	DiskFullInMs              *int64                 `protobuf:"varint,57,opt,name=disk_full_in_ms,json=diskFullInMs,proto3,oneof" json:"disk_full_in_ms,omitempty"`
 	Exposure                  *PortExposure          `protobuf:"bytes,58,opt,name=exposure,proto3" json:"exposure,omitempty"`
+	DiskPinnedBytes           *uint64                `protobuf:"varint,65,opt,name=disk_pinned_bytes,json=diskPinnedBytes,proto3,oneof" json:"disk_pinned_bytes,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -7078,6 +7080,13 @@ func (x *NodeInfo) GetMemoryAlarm() bool {
 	return false
 }
 
+func (x *NodeInfo) GetMemoryFull() bool {
+	if x != nil {
+		return x.MemoryFull
+	}
+	return false
+}
+
 func (x *NodeInfo) GetDiskFullInMs() int64 {
 	if x != nil && x.DiskFullInMs != nil {
 		return *x.DiskFullInMs
@@ -7090,6 +7099,13 @@ func (x *NodeInfo) GetExposure() *PortExposure {
 		return x.Exposure
 	}
 	return nil
+}
+
+func (x *NodeInfo) GetDiskPinnedBytes() uint64 {
+	if x != nil && x.DiskPinnedBytes != nil {
+		return *x.DiskPinnedBytes
+	}
+	return 0
 }
 
 type PortExposure struct {
@@ -7551,6 +7567,7 @@ type NodeTransfers struct {
 	Uploads        *TransferProgress      `protobuf:"bytes,3,opt,name=uploads,proto3,oneof" json:"uploads,omitempty"`
 	Running        []*TransferInfo        `protobuf:"bytes,4,rep,name=running,proto3" json:"running,omitempty"`
 	PendingMoves   *TransferProgress      `protobuf:"bytes,5,opt,name=pending_moves,json=pendingMoves,proto3,oneof" json:"pending_moves,omitempty"`
+	AwaitingSpace  *TransferProgress      `protobuf:"bytes,6,opt,name=awaiting_space,json=awaitingSpace,proto3,oneof" json:"awaiting_space,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -7616,6 +7633,13 @@ func (x *NodeTransfers) GetRunning() []*TransferInfo {
 func (x *NodeTransfers) GetPendingMoves() *TransferProgress {
 	if x != nil {
 		return x.PendingMoves
+	}
+	return nil
+}
+
+func (x *NodeTransfers) GetAwaitingSpace() *TransferProgress {
+	if x != nil {
+		return x.AwaitingSpace
 	}
 	return nil
 }
@@ -12536,7 +12560,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xa7\x0e\n" +
+	"\x11GetClusterRequest\"\x8f\x0f\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -12575,9 +12599,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x18remote_ownership_problem\x185 \x01(\tR\x16remoteOwnershipProblem\x12,\n" +
 	"\x12memory_limit_bytes\x186 \x01(\x04R\x10memoryLimitBytes\x12*\n" +
 	"\x11memory_used_bytes\x187 \x01(\x04R\x0fmemoryUsedBytes\x12!\n" +
-	"\fmemory_alarm\x188 \x01(\bR\vmemoryAlarm\x12*\n" +
+	"\fmemory_alarm\x188 \x01(\bR\vmemoryAlarm\x12\x1f\n" +
+	"\vmemory_full\x18F \x01(\bR\n" +
+	"memoryFull\x12*\n" +
 	"\x0fdisk_full_in_ms\x189 \x01(\x03H\x03R\fdiskFullInMs\x88\x01\x01\x124\n" +
-	"\bexposure\x18: \x01(\v2\x18.quorumq.v1.PortExposureR\bexposure\x1aD\n" +
+	"\bexposure\x18: \x01(\v2\x18.quorumq.v1.PortExposureR\bexposure\x12/\n" +
+	"\x11disk_pinned_bytes\x18A \x01(\x04H\x04R\x0fdiskPinnedBytes\x88\x01\x01\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
@@ -12585,7 +12612,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13_foreign_cluster_idB\f\n" +
 	"\n" +
 	"_transfersB\x12\n" +
-	"\x10_disk_full_in_ms\"*\n" +
+	"\x10_disk_full_in_msB\x14\n" +
+	"\x12_disk_pinned_bytes\"*\n" +
 	"\fPortExposure\x12\x1a\n" +
 	"\bproblems\x18\x01 \x03(\tR\bproblems\"\xbd\x01\n" +
 	"\x0eEncryptionInfo\x12\x1f\n" +
@@ -12623,18 +12651,20 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x128\n" +
 	"\bprogress\x18\x04 \x01(\v2\x1c.quorumq.v1.TransferProgressR\bprogress\x12\x1b\n" +
-	"\tis_urgent\x18\x05 \x01(\bR\bisUrgent\"\xdf\x02\n" +
+	"\tis_urgent\x18\x05 \x01(\bR\bisUrgent\"\xbc\x03\n" +
 	"\rNodeTransfers\x12)\n" +
 	"\x11limit_bytes_per_s\x18\x01 \x01(\x04R\x0elimitBytesPerS\x12>\n" +
 	"\tcatch_ups\x18\x02 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x00R\bcatchUps\x88\x01\x01\x12;\n" +
 	"\auploads\x18\x03 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x01R\auploads\x88\x01\x01\x122\n" +
 	"\arunning\x18\x04 \x03(\v2\x18.quorumq.v1.TransferInfoR\arunning\x12F\n" +
-	"\rpending_moves\x18\x05 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\fpendingMoves\x88\x01\x01B\f\n" +
+	"\rpending_moves\x18\x05 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\fpendingMoves\x88\x01\x01\x12H\n" +
+	"\x0eawaiting_space\x18\x06 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x03R\rawaitingSpace\x88\x01\x01B\f\n" +
 	"\n" +
 	"_catch_upsB\n" +
 	"\n" +
 	"\b_uploadsB\x10\n" +
-	"\x0e_pending_moves\"N\n" +
+	"\x0e_pending_movesB\x11\n" +
+	"\x0f_awaiting_space\"N\n" +
 	"\x17SetTransferLimitRequest\x12#\n" +
 	"\vbytes_per_s\x18\x01 \x01(\x04H\x00R\tbytesPerS\x88\x01\x01B\x0e\n" +
 	"\f_bytes_per_s\"\x1a\n" +
@@ -13519,169 +13549,170 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	99,  // 89: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
 	100, // 90: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
 	99,  // 91: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	5,   // 92: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	175, // 93: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	163, // 94: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	93,  // 95: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	108, // 96: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	107, // 97: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	176, // 98: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	177, // 99: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	99,  // 100: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	122, // 101: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	122, // 102: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	122, // 103: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	122, // 104: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	163, // 105: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	163, // 106: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	7,   // 107: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	8,   // 108: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	164, // 109: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	122, // 110: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	122, // 111: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	122, // 112: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	164, // 113: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	60,  // 114: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	131, // 115: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	129, // 116: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	133, // 117: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	136, // 118: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	136, // 119: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	129, // 120: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	9,   // 121: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	171, // 122: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	137, // 123: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	138, // 124: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	139, // 125: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	140, // 126: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	10,  // 127: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 128: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	144, // 129: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	12,  // 130: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	60,  // 131: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	11,  // 132: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	140, // 133: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	178, // 134: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	142, // 135: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	141, // 136: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	143, // 137: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	158, // 138: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	159, // 139: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	146, // 140: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	146, // 141: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	146, // 142: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	148, // 143: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	160, // 144: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	161, // 145: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	24,  // 146: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 147: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	147, // 148: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	149, // 149: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	150, // 150: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	151, // 151: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	152, // 152: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	156, // 153: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	15,  // 154: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	17,  // 155: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	19,  // 156: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	21,  // 157: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	26,  // 158: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	30,  // 159: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	32,  // 160: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	34,  // 161: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	36,  // 162: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	39,  // 163: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	45,  // 164: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	47,  // 165: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	49,  // 166: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	55,  // 167: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	58,  // 168: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	61,  // 169: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	63,  // 170: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	66,  // 171: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	70,  // 172: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	72,  // 173: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	75,  // 174: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	78,  // 175: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	80,  // 176: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	82,  // 177: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	86,  // 178: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	89,  // 179: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	130, // 180: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	134, // 181: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	145, // 182: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	154, // 183: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	179, // 184: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	180, // 185: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	181, // 186: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	182, // 187: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	92,  // 188: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	110, // 189: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	112, // 190: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	114, // 191: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	116, // 192: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	118, // 193: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	120, // 194: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	97,  // 195: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	102, // 196: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	104, // 197: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	123, // 198: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	125, // 199: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	127, // 200: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	183, // 201: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	16,  // 202: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	18,  // 203: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	20,  // 204: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	25,  // 205: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	27,  // 206: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	31,  // 207: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	33,  // 208: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	35,  // 209: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	38,  // 210: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	40,  // 211: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	46,  // 212: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	48,  // 213: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	53,  // 214: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	57,  // 215: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	59,  // 216: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	62,  // 217: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	65,  // 218: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	68,  // 219: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	71,  // 220: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	74,  // 221: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	76,  // 222: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	79,  // 223: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	81,  // 224: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	84,  // 225: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	88,  // 226: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	91,  // 227: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	132, // 228: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	135, // 229: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	153, // 230: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	155, // 231: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	184, // 232: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	185, // 233: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	186, // 234: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	187, // 235: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	109, // 236: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	111, // 237: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	113, // 238: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	115, // 239: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	117, // 240: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	119, // 241: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	121, // 242: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	98,  // 243: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	103, // 244: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	105, // 245: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	124, // 246: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	126, // 247: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	128, // 248: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	188, // 249: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	202, // [202:250] is the sub-list for method output_type
-	154, // [154:202] is the sub-list for method input_type
-	154, // [154:154] is the sub-list for extension type_name
-	154, // [154:154] is the sub-list for extension extendee
-	0,   // [0:154] is the sub-list for field type_name
+	99,  // 92: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	5,   // 93: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	175, // 94: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	163, // 95: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	93,  // 96: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	108, // 97: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	107, // 98: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	176, // 99: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	177, // 100: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	99,  // 101: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	122, // 102: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 103: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 104: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 105: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	163, // 106: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	163, // 107: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	7,   // 108: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	8,   // 109: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	164, // 110: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	122, // 111: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 112: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	122, // 113: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	164, // 114: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	60,  // 115: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	131, // 116: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	129, // 117: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	133, // 118: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	136, // 119: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	136, // 120: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	129, // 121: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	9,   // 122: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	171, // 123: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	137, // 124: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	138, // 125: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	139, // 126: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	140, // 127: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	10,  // 128: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 129: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	144, // 130: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	12,  // 131: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	60,  // 132: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	11,  // 133: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	140, // 134: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	178, // 135: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	142, // 136: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	141, // 137: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	143, // 138: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	158, // 139: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	159, // 140: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	146, // 141: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	146, // 142: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	146, // 143: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	148, // 144: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	160, // 145: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	161, // 146: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	24,  // 147: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 148: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	147, // 149: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	149, // 150: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	150, // 151: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	151, // 152: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	152, // 153: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	156, // 154: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	15,  // 155: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	17,  // 156: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	19,  // 157: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	21,  // 158: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	26,  // 159: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	30,  // 160: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	32,  // 161: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	34,  // 162: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	36,  // 163: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	39,  // 164: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	45,  // 165: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	47,  // 166: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	49,  // 167: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	55,  // 168: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	58,  // 169: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	61,  // 170: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	63,  // 171: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	66,  // 172: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	70,  // 173: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	72,  // 174: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	75,  // 175: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	78,  // 176: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	80,  // 177: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	82,  // 178: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	86,  // 179: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	89,  // 180: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	130, // 181: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	134, // 182: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	145, // 183: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	154, // 184: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	179, // 185: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	180, // 186: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	181, // 187: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	182, // 188: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	92,  // 189: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	110, // 190: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	112, // 191: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	114, // 192: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	116, // 193: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	118, // 194: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	120, // 195: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	97,  // 196: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	102, // 197: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	104, // 198: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	123, // 199: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	125, // 200: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	127, // 201: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	183, // 202: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	16,  // 203: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	18,  // 204: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	20,  // 205: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	25,  // 206: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	27,  // 207: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	31,  // 208: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	33,  // 209: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	35,  // 210: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	38,  // 211: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	40,  // 212: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	46,  // 213: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	48,  // 214: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	53,  // 215: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	57,  // 216: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	59,  // 217: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	62,  // 218: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	65,  // 219: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	68,  // 220: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	71,  // 221: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	74,  // 222: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	76,  // 223: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	79,  // 224: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	81,  // 225: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	84,  // 226: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	88,  // 227: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	91,  // 228: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	132, // 229: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	135, // 230: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	153, // 231: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	155, // 232: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	184, // 233: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	185, // 234: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	186, // 235: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	187, // 236: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	109, // 237: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	111, // 238: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	113, // 239: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	115, // 240: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	117, // 241: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	119, // 242: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	121, // 243: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	98,  // 244: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	103, // 245: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	105, // 246: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	124, // 247: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	126, // 248: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	128, // 249: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	188, // 250: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	203, // [203:251] is the sub-list for method output_type
+	155, // [155:203] is the sub-list for method input_type
+	155, // [155:155] is the sub-list for extension type_name
+	155, // [155:155] is the sub-list for extension extendee
+	0,   // [0:155] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
