@@ -802,7 +802,7 @@ class Services:
             self.mqtt.retained.close()
             await self._tasks.cancel_and_wait()
             self._audit.close()
-        await self._barrier.stop(within_s=grace_s / 2)
+        await self._barrier.stop(within_s=grace_s)
         await self._live.stop(within_s=grace_s / 2)
 
 
