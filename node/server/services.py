@@ -447,17 +447,20 @@ class Services:
         self._queues = NamedQueues(
             router.catalog, replicated, streams, transient, inspector, refused, counter
         )
-        self._transactions = TransactionService(
-            cluster,
-            router,
-            plan_topic=admin.topics.create_command,
+        self._transactions = self._new_transaction_service(refused)
+
+    def _new_transaction_service(self, refused: RefusedCopies) -> TransactionService:
+        return TransactionService(
+            self._cluster,
+            self._router,
+            plan_topic=self._admin.topics.create_command,
             produce=self._producing,
             positions=self._consuming.positions,
             copies=self._routing.copies,
-            prepared=transient.prepared,
+            prepared=self._transient.prepared,
             refused=refused,
-            counters=counters,
-            tasks=tasks,
+            counters=self._counters,
+            tasks=self._tasks,
         )
 
     def _build_mqtt(self) -> None:
