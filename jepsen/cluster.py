@@ -179,6 +179,7 @@ class TestedCluster:
         self, hosts: Hosts, *, program: Path, folder: Path, settings: Mapping[str, object]
     ) -> None:
         self.hosts = hosts
+        self._program = program
         self.access = self.root_access = PLAINTEXT  # See jepsen/security.py.
         self.nodes = {
             node_id: TestedNode(hosts, node_id, program=program, folder=folder)
@@ -259,6 +260,17 @@ class TestedCluster:
             raise NodeFailed(
                 f"of nodes {waiting}, not all are ready after {READY_TIMEOUT_S} s\n{words}"
             ) from None
+
+    async def has_caught_up(self, node_id: int) -> bool:
+        """Returns whether `/readyz` succeeds."""
+        status, _ = await http_get(self.nodes[node_id].metrics_endpoint, "/readyz", self.access)
+        return status == 200
+
+    async def health_complaint(self, *flags: str) -> str:
+        """Returns what `quorumq cluster health` prints if it fails, or "". It does not log in."""
+        command = [str(self._program), "cluster", "health", f"--servers={self.servers}", *flags]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        return f"exit code {done.returncode}: {done.stdout}{done.stderr}" if done.returncode else ""
 
     async def _is_ready(self, node_id: int) -> bool:
         node = self.nodes[node_id]

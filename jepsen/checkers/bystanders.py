@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from math import inf
+from typing import Any, cast
 
 from jepsen.checkers.findings import Findings
 from jepsen.checkers.records import Handler
@@ -48,6 +49,14 @@ class BystanderChecker:
             HEALTH: self._inspection,
             LISTING: self._inspection,
         }
+
+    def observe(
+        self, time_ns: int, process: int, kind: str, function: str, value: Any, error: str
+    ) -> None:
+        """Takes an event while it happens, instead of from a history."""
+        event = {"index": -1, "time": time_ns, "process": process, "type": kind, "f": function}
+        if handler := self.handlers().get(function):
+            handler(cast("HistoryEvent", event | {"value": value, "error": error}))
 
     def finish(self, findings: Findings) -> None:
         findings.include(self._found)

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from jepsen.checkers.amqp import AmqpChecker
 from jepsen.checkers.bank import BankChecker
+from jepsen.checkers.bystanders import BystanderChecker
 from jepsen.checkers.compaction import CompactionChecker
 from jepsen.checkers.coverage import CoverageChecker
 from jepsen.checkers.destinations import InboxChecker
@@ -35,6 +36,7 @@ DEAD_LETTER = "dead-letter"
 SQS = "sqs"
 AMQP = "amqp"
 BANK = "bank"
+BYSTANDERS = "bystanders"
 MIRROR, MIRROR_FORCED = "mirror", "mirror-forced"
 MQTT = "mqtt"
 OUTAGE = "outage"
@@ -92,6 +94,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [AmqpChecker()]
     if workload == BANK:
         return [BankChecker()]
+    if workload == BYSTANDERS:
+        return [BystanderChecker()]
     if workload in (MIRROR, MIRROR_FORCED):
         return [MirrorChecker()]
     if workload == MQTT:

@@ -42,7 +42,7 @@ class DestinationLink(Protocol):
 
 
 @asynccontextmanager
-async def bounded(timeout_s: float = TIMEOUT_S) -> AsyncIterator[None]:
+async def bounded(timeout_s: float | None = TIMEOUT_S) -> AsyncIterator[None]:
     """Raises LinkFailed if the block takes too long or loses its connection."""
     try:
         async with asyncio.timeout(timeout_s):

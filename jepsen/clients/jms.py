@@ -82,6 +82,7 @@ class JmsLink:
         self._reader, self._writer = reader, writer
         self._options = options
         self._indexes = count()
+        self.timeout_s: float | None = TIMEOUT_S  # None leaves only the library's timeouts.
 
     async def connect(self, url: str, token: str | None) -> None:
         mode = _SESSION_TRANSACTED if self._options.is_transacted else _CLIENT_ACKNOWLEDGE
@@ -94,10 +95,18 @@ class JmsLink:
         ends_at = monotonic() + within_s
         messages = []
         while (left_ms := int((ends_at - monotonic()) * 1000)) > 0:
-            for fields in await self._call("receive", timeoutMs=left_ms):
-                ack_id = str(next(self._indexes))
-                messages.append(InboxMessage(fields.get("text", ""), fields["redelivered"], ack_id))
+            messages += await self.receive(left_ms)
         return messages
+
+    async def receive(self, timeout_ms: int) -> list[InboxMessage]:
+        """Returns at most one message."""
+        return [
+            InboxMessage(fields.get("text", ""), fields["redelivered"], str(next(self._indexes)))
+            for fields in await self._call("receive", timeoutMs=timeout_ms)
+        ]
+
+    async def cancel(self) -> None:
+        await self._call("cancel")
 
     async def write(
         self, sends: Sequence[tuple[str, int]], acks: Sequence[InboxMessage], ending: str | None
@@ -113,7 +122,7 @@ class JmsLink:
 
     async def _call(self, call: str, **fields: object) -> list[dict[str, Any]]:
         self._writer.write(json.dumps({"call": call, **fields}).encode() + b"\n")
-        async with bounded(_CONNECT_TIMEOUT_S if call == "connect" else TIMEOUT_S):
+        async with bounded(_CONNECT_TIMEOUT_S if call == "connect" else self.timeout_s):
             response = json.loads(await self._reader.readuntil())
         if "error" in response:
             raise LinkFailed(response["error"])
@@ -123,10 +132,7 @@ class JmsLink:
 class JmsClients:
     """A JVM that holds the connections of one workload."""
 
-    def __init__(
-        self, library: JmsLibrary, hosts: Hosts, ca_file: Path | None, log_path: Path
-    ) -> None:
-        self._library = library
+    def __init__(self, hosts: Hosts, ca_file: Path | None, log_path: Path) -> None:
         trust = [] if ca_file is None else _trust_options(ca_file)
         with log_path.open("ab") as log:
             self._process = subprocess.Popen(
@@ -144,13 +150,13 @@ class JmsClients:
 
     @asynccontextmanager
     async def link(
-        self, host: str, access: ClientAccess, options: LinkOptions
+        self, library: JmsLibrary, host: str, access: ClientAccess, options: LinkOptions
     ) -> AsyncIterator[JmsLink]:
         """At the end, the JVM closes the connection as soon as its last call has returned."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
         try:
             link = JmsLink(reader, writer, options)
-            await link.connect(self._library.url(host, access, options), access.token)
+            await link.connect(library.url(host, access, options), access.token)
             yield link
         finally:
             writer.close()

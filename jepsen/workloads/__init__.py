@@ -2,6 +2,7 @@
 
 from jepsen.workloads.amqp import AmqpWorkload
 from jepsen.workloads.bank import BankWorkload, KafkaBankWorkload
+from jepsen.workloads.bystanders import BystandersWorkload
 from jepsen.workloads.compaction import CompactionWorkload
 from jepsen.workloads.compare_and_append import CompareAndAppendWorkload
 from jepsen.workloads.consuming import (
@@ -49,6 +50,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "redis": RedisWorkload,
     "reuse": ReuseWorkload,
     "outage": OutageWorkload,
+    "bystanders": BystandersWorkload,
     "stomp": StompWorkload,
     "openwire": OpenWireWorkload,
     "amqp10": Amqp10Workload,

@@ -22,7 +22,7 @@ class JmsWorkload(DestinationsWorkload):
     async def set_up(self) -> None:
         cluster = self.cluster
         log_path = cluster.nodes[1].log_path.with_stem(f"clients-{self.protocol}")
-        self._clients = JmsClients(self.library, cluster.hosts, cluster.access.ca_file, log_path)
+        self._clients = JmsClients(cluster.hosts, cluster.access.ca_file, log_path)
         await super().set_up()
 
     def close(self) -> None:
@@ -31,7 +31,7 @@ class JmsWorkload(DestinationsWorkload):
 
     def link(self, host: str, options: LinkOptions) -> AbstractAsyncContextManager[DestinationLink]:
         assert self._clients is not None, "set_up() comes first"
-        return self._clients.link(host, self.cluster.access, options)
+        return self._clients.link(self.library, host, self.cluster.access, options)
 
     def address(self, destination: str) -> str:
         kind = "topic" if destination == EVENTS else "queue"

@@ -169,6 +169,8 @@ LIBRARIES = {
     "bench.slow_clients": "aiokafka pamqp",
     "bench.worst_input": "cramjam google_crc32c kafka zstandard",
     "jepsen": "grpc boto3 botocore click confluent_kafka pika redis rich uvloop",
+    "jepsen.clients.stock_links": "aiohttp paho stomp",
+    "jepsen.workloads.bystanders": "aiohttp",
 }
 
 

@@ -67,7 +67,6 @@ class _Surroundings:
         self.is_over = False
         self._world = world
         self._random = random
-        self._handlers = self.checker.handlers()
         self._stop_is_near = asyncio.Event()
 
     @property
@@ -79,9 +78,7 @@ class _Surroundings:
         return node.runs if links.is_serving(node) else None
 
     def write(self, process, kind, function, value, error=""):
-        event = {"index": -1, "time": int(now() * 1e9), "process": process, "type": kind}
-        if handler := self._handlers.get(function):
-            handler(event | {"f": function, "value": value, "error": error})
+        self.checker.observe(int(now() * 1e9), process, kind, function, value, error)
         if kind != "invoke":
             self._world.facts[f"{function}: {kind}"] += 1
 
