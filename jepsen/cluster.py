@@ -268,7 +268,7 @@ class TestedCluster:
 
     async def health_complaint(self, *flags: str) -> str:
         """Returns what `quorumq cluster health` prints if it fails, or "". It does not log in."""
-        command = [str(self._program), "cluster", "health", f"--servers={self.servers}", *flags]
+        command = [str(self._program), "cluster", "health", f"--server={self.servers}", *flags]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         return f"exit code {done.returncode}: {done.stdout}{done.stderr}" if done.returncode else ""
 

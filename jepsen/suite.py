@@ -137,6 +137,7 @@ SUITES = {
             Mix("outage", "power-loss,kill-worker", (*WORKERS, ENCRYPTED, IN_TURN), 60),
             Mix(JMS, THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), 45),
             Mix(JMS, "kill,partition,pause", (*SECURE, IN_TURN, "--nodes=3", "--rate=600"), 45),
+            Mix("bystanders", "rolling-restart:planned", (IN_TURN, "--nodes=3"), 1),
         ),
     ),
 }

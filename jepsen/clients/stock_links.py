@@ -156,7 +156,7 @@ class SqsLink(StockLink):
 
     async def _call(self, operation: str, queue: str = "", **parameters: object) -> Any:
         if queue:
-            parameters["QueueUrl"] = f"http://{self.host}:{SQS_PORT}/000000000000/{queue}"
+            parameters["QueueUrl"] = f"http://{self.host}:{SQS_PORT}/123456789012/{queue}"
         result = await self._thread.call(partial(getattr(self._client, operation), **parameters))
         if result.get("Failed"):
             raise Refused(result["Failed"])
@@ -337,6 +337,7 @@ class JmsStockLink(StockLink):
         *("ConnectException", "Connection refused", "Connection reset", "Broken pipe"),
         *("EOFException", "ConnectionFailedException", "IllegalStateException"),
         *("connection:forced", "Transport disposed", "remotely closed", _SHUTTING_DOWN),
+        *("Disposed due to prior exception", "channel has already failed", "Socket closed"),
     )
 
     def __init__(self, clients: JmsClients, library: JmsLibrary, *arguments: Any) -> None:

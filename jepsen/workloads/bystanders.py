@@ -126,10 +126,10 @@ class BystandersWorkload(Workload):
 
     def _activities(self) -> Iterator[Coroutine[Any, Any, None]]:
         for queue in self._bystanders.values():
-            yield queue.publish(partial(self._pause, 0.2))
-            yield queue.declare(partial(self._pause, 1.5))
+            yield queue.publish(partial(self._pause, 0.4))
+            yield queue.declare(partial(self._pause, 3.0))
         imported = self._bystanders[self.random.choice(_IMPORTERS)]
-        yield imported.publish_in_bulk(_IMPORT_BATCH_MESSAGES, partial(self._pause, 1.0))
+        yield imported.publish_in_bulk(_IMPORT_BATCH_MESSAGES, partial(self._pause, 2.0))
         yield self._slow.publish_in_bulk(15, partial(self._pause, 1.0))
         yield self._exceed_a_namespace()
         yield self._watch_health()
@@ -167,7 +167,7 @@ class BystandersWorkload(Workload):
     async def _watch_listings(self) -> None:
         """Every queue keeps its majority, so only an exclusive one may be down with its node."""
         async with aiohttp.ClientSession(raise_for_status=True) as session:
-            while await self._pause(0.5):
+            while await self._pause(1.0):
                 node_id = self.random.choice(self.node_ids)
                 run = self.run_of(node_id)
                 url = f"http://{address_of(node_id)}:{stock_links.HTTP_PORT}/api/queues"
