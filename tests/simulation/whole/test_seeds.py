@@ -66,6 +66,13 @@ def test_one_remedy_restores_a_cluster_whose_disks_are_full(seed):
     assert report.facts["backlog: returning to health"] == 1
 
 
+@pytest.mark.parametrize("seed", tiered(range(30), quick=0, longer=3))
+def test_bystanders_notice_nothing_of_an_ordinary_day(seed):
+    report = run_seed(seed, "ordinary_day")
+    assert report.failure() == ""
+    assert report.facts["planned restart"] > 0
+
+
 @pytest.mark.longer
 def test_a_seed_repeats_exactly():
     assert run_seed(1) == run_seed(1)

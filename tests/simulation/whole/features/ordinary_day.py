@@ -21,7 +21,7 @@ from quorumq.errors import QuorumqError
 from tests.simulation.stomp.harness import StompCluster
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.operations.site import check_logins
-from tests.simulation.whole.ordinary_day import http_ports, links
+from tests.simulation.whole.ordinary_day import links, ports
 from tests.simulation.whole.ordinary_day.kafka_link import Kafka
 
 WAIT_S_MAX = 0.5
@@ -50,7 +50,7 @@ def prepare_required(world, random):
     if random.random() < 0.6:  # Workers triple the cost of a seed.
         cluster.workers = 1
     check_logins(cluster)
-    http_ports.install(cluster, world.patch)
+    ports.install(cluster, world.patch)
     host = replace(cluster.options.host, dead_after_ms=HostOptions().dead_after_ms)
     cluster.options = replace(cluster.options, host=host)
     day = _Day(world, random)
@@ -113,6 +113,14 @@ class _Day:
         self._queues = [*self._bystanders.values(), self._slow]
         await asyncio.gather(*(queue.create() for queue in self._queues))
         self._token = await self._set_quotas()
+        if self._random.random() < 0.4:
+            self._report_load(self._random.sample(list(self._cluster.nodes.values()), 2))
+
+    def _report_load(self, nodes):
+        """Makes these nodes count as short of CPU, although their work takes no time."""
+        for node in nodes:
+            node.busy_s = now
+        self._world.context.append(f"nodes {[one.node_id for one in nodes]} are short of CPU")
 
     def _new_queue(self, name, protocol, **options):
         random = self._world.fork_random()
@@ -135,16 +143,17 @@ class _Day:
         return (await security.create_token("limited")).secret
 
     async def play(self):
-        async with TaskGroup("consumers") as consumers:
+        async with TaskGroup("background") as background:
             for queue in self._queues:
-                consumers.start(queue.consume(), name=queue.name)
+                background.start(queue.consume(), name=queue.name)
+            background.start(self._exceed_a_rate(), name="quota")  # Its last request takes long.
             async with TaskGroup("clients") as tasks:
                 for activity in self._activities():
                     tasks.start(activity, name=activity.__name__)
                 await self._restart_nodes()
                 self._around.is_over = True
             await self._drain()
-            consumers.cancel()
+            background.cancel()
         for queue in self._queues:
             await queue.close()
         self._judge()
@@ -157,16 +166,13 @@ class _Day:
         imported = random.choice(list(LINKS))
         yield self._import_into(self._bystanders[imported])
         yield self._slow.publish_in_bulk(30, partial(pause, 1.0))
-        limited = random.choice([name for name, link in LINKS.items() if link.takes_token])
-        as_limited = self._link_type(limited, token=self._token)
-        yield self._bystanders[limited].publish_in_bulk(20, partial(pause, 0.5), as_limited)
         yield self._exceed_a_namespace()
         yield self._watch_health()
         yield self._check_listings()
-        self._world.context.append(f"an import over {imported}, and a quota over {limited}")
+        self._world.context.append(f"an import over {imported}")
         if random.random() < 0.3:
             yield self._schedule_a_message()
-        if random.random() < 0.3:
+        if random.random() < 0.25:
             yield self._keep_busy()
 
     async def _import_into(self, queue):
@@ -178,6 +184,13 @@ class _Day:
 
         await asyncio.sleep(self._random.uniform(0.1, 1.5))
         await queue.publish_in_bulk(_IMPORT_BATCH_MESSAGES, has_more)
+
+    async def _exceed_a_rate(self):
+        protocol = self._random.choice([name for name, link in LINKS.items() if link.takes_token])
+        self._world.context.append(f"a limited rate over {protocol}")
+        as_limited = self._link_type(protocol, token=self._token)
+        pause = partial(self._around.pause, 0.5)
+        await self._bystanders[protocol].publish_in_bulk(20, pause, as_limited)
 
     async def _exceed_a_namespace(self):
         while await self._around.pause(_DECLARE_PAUSE_S):
@@ -193,6 +206,7 @@ class _Day:
         client.drop()
 
     async def _keep_busy(self):
+        """Gives each iteration of the event loop a duration, which all nodes measure."""
         self._world.facts["busy nodes"] += 1
         self._world.context.append("the nodes are busy")
         while not self._around.is_over:
@@ -266,7 +280,7 @@ class _Day:
             restarts = self._restarts if self._are_all_running else None
             try:
                 listed = await node.http.call(self._cluster.new_peer(), "GET /api/queues")
-            except (ConnectionError, http_ports.HttpFailure):
+            except (ConnectionError, ports.HttpFailure):
                 if run == self._around.run_of(node.node_id):
                     raise
                 continue
@@ -290,4 +304,6 @@ class _Day:
         self._around.checker.finish(findings)
         self._world.violations += [(one.kind, one.text) for one in findings.examples]
         self._world.context += [f"{one.kind}: {one.text}" for one in findings.examples]
+        delayed = sum(one.counters.delayed_confirmations for one in self._cluster.brokers())
+        self._world.facts["publisher slowed by flow control"] += delayed
         self._world.violations += [("untested", doubt) for doubt in findings.doubts]

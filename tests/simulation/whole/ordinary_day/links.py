@@ -20,7 +20,7 @@ from tests.simulation.stomp.client import StompFailure
 from tests.simulation.stomp.harness import StompCluster
 from tests.simulation.whole.layout import SUBSCRIPTION
 from tests.simulation.whole.operations.site import Refused
-from tests.simulation.whole.ordinary_day.http_ports import HttpFailure
+from tests.simulation.whole.ordinary_day.ports import HttpFailure
 
 WINDOW = 50
 _POLL_S = 20

@@ -1,11 +1,16 @@
-"""Adds the HTTP and SQS ports to the servers that simulated nodes start and stop."""
+"""Gives simulated nodes HTTP and SQS ports, and lets their gRPC port stop as a real one does."""
 
+import asyncio
 import json
 
 from node.protocols.http.adapter import HttpAdapter
 from node.protocols.sqs.listener import SqsServer
+from quorumq.testing.in_process import InProcessServer
 from tests.simulation.protocol_servers import SERVERS
 from tests.simulation.sockets import SingleRequest
+
+_GRPC_GRACE_S = 1.0
+_stop_at_once = InProcessServer.stop
 
 
 class HttpFailure(Exception):
@@ -55,7 +60,15 @@ class _SqsPort(_SimulatedPort, SqsServer):
     pass
 
 
+async def _stop_with_grace(server):
+    server.reachable = False
+    if running := [call.task for call in server._calls]:
+        await asyncio.wait(running, timeout=_GRPC_GRACE_S)
+    await _stop_at_once(server)
+
+
 def install(cluster, patch):
+    patch.setattr(InProcessServer, "stop", _stop_with_grace)
     for name, server in ("sqs", _SqsPort), ("http", _HttpPort):
         patch.setitem(SERVERS, name, server)
         cluster.protocols += (name,)
