@@ -32,7 +32,7 @@ from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.events.changes import ChangeEvents
 from node.api.events.ignored_settings import IgnoredSettings
 from node.api.events.reading import EventReader
-from node.base.background.timing import RETRY_S, every
+from node.base.background.timing import RETRY_S, every, poll_until
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -53,6 +53,7 @@ ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 REVIEW_EVERY_S = 1.0
 _PAUSE_PER_TICKET_S = 100e-6  # A series of changes must not keep a node busy with reviews.
 _INDEXING_PAUSE_S = 0.002
+_STOP_POLL_S = 0.005
 _LOADING = "this node has just loaded its catalog, and is still applying the caller's deny entries"
 
 
@@ -93,6 +94,8 @@ class Admission:
         self._audits_changes = self.is_enabled or options.audit_file is not None
         self._counters = counters
         self._calls = Slots("calls_max", options.calls_max)
+        self._running_calls = 0  # of `query`, `change` and `download`
+        self._is_stopped = False
         self._tickets: dict[Ticket, None] = {}  # the running calls that reviews cover
         self._review_due = asyncio.Event()
         self._forwards_due = asyncio.Event()
@@ -127,6 +130,11 @@ class Admission:
         ticket = Ticket(operation, context, origin)
         self._track(ticket)
         return ticket
+
+    async def stop(self, *, within_s: float) -> None:
+        """Rejects further calls and waits for the running ones, which still need the services."""
+        self._is_stopped = True
+        await poll_until(lambda: not self._running_calls, _STOP_POLL_S, Deadline(within_s))
 
     def replace_principal(self, connection_id: str, principal: Principal) -> None:
         """Gives the running calls of a connection newer credentials of the same principal."""
@@ -350,11 +358,16 @@ class Admission:
                     context.authorizer = context.trial
                     self._check(ticket, request, rules)
                     raise TrialPassed
+                if self._is_stopped:
+                    raise RequestRefused("NODE_DRAINING", "the node is shutting down")
+                self._running_calls += 1
                 try:
                     return await run(ticket, request)
                 except RequestRefused as refused:
                     self.events.explain(refused, request, context)
                     raise
+                finally:
+                    self._running_calls -= 1
 
         return call
 

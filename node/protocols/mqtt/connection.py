@@ -310,6 +310,8 @@ class MqttConnection(PhasedConnection):
             return b""
         if self._conversation is not None:
             return self._conversation.farewell(error)
+        if error.reason is Reason.SERVER_SHUTTING_DOWN and not self._packets.level:
+            return b""  # Each version has its own form of CONNACK.
         return Encoder(self._packets.level == V5, {}).refusal(error)
 
     def release(self) -> None:

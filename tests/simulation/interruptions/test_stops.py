@@ -8,8 +8,10 @@ import pytest
 from node.api.context import RequestContext
 from node.base.background.timing import poll_until
 from node.base.rpc.errors import RequestRefused
+from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.interruptions.harness import now, with_protocols
+from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.sqs.harness import FIFO, bodies, with_sqs
 
 pytestmark = pytest.mark.longer
@@ -124,3 +126,32 @@ async def test_a_waiting_pull_is_sent_to_another_node(sqs):
     assert now() - began < PROMPT_S
     await sqs.send("jobs", "ready")
     assert (await pull()).deliveries
+
+
+@pytest.mark.parametrize("delay_ms", [0, 6])
+@with_sqs(nodes=3)
+async def test_an_administrative_call_finishes_or_is_refused(sqs, *, delay_ms):
+    """A deletion waits for the event log, whose writer ends with the services."""
+    await sqs.create("jobs")
+    services = sqs.cluster.nodes[3].services
+    await asyncio.sleep(1)
+    began = now()
+    request = admin_pb2.DeleteTopicRequest(name="jobs")
+    deletion = asyncio.create_task(services.api.admin.delete_topic(request, RequestContext()))
+    await asyncio.sleep(delay_ms / 1000)
+    await services.stop(grace_s=1.0)
+    await deletion
+    assert now() - began < 0.1
+    events = sqs.cluster.nodes[3].broker.catalog.events.values()
+    assert "DeleteTopic" in [event.operation for event in events]
+    with pytest.raises(RequestRefused, match="NODE_DRAINING"):
+        await services.api.admin.delete_topic(request, RequestContext())
+
+
+@with_protocols(nodes=1)
+async def test_an_mqtt_client_of_an_unknown_version_gets_no_connack(cluster):
+    """MQTT 5 cannot read the refusal of the older versions."""
+    client = MqttClient(cluster.nodes[1].mqtt, cluster.new_peer())
+    await cluster.nodes[1].stop()
+    await client.closing()
+    assert client.packets == []
