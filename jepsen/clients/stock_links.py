@@ -525,3 +525,6 @@ class MqttLink(CallbackLink):
     async def acknowledge(self, handles: Sequence[Any]) -> None:
         for message in handles:
             self._client.ack(message.mid, message.qos)
+
+    def is_closure(self, error: Exception) -> bool:
+        return super().is_closure(error) or "Server unavailable" in str(error)

@@ -41,7 +41,7 @@ _PUBLISH_PAUSE_S = 0.6
 _DECLARE_PAUSE_S = 3.0
 _INSPECTION_PAUSE_S = 0.7
 _IMPORT_BATCHES = 4
-_IMPORT_BATCH_MESSAGES = 150
+_IMPORT_BATCH_MESSAGES = 120
 _RETURN_S_MAX = 70.0  # This outlasts every default lease.
 
 
@@ -109,7 +109,7 @@ class _Day:
     async def set_up(self):
         self._bystanders = {name: self._new_queue(name, name) for name in LINKS}
         protocol = self._random.choice(list(LINKS))
-        self._slow = self._new_queue(f"slow-{protocol}", protocol, job_s=0.05)
+        self._slow = self._new_queue(f"slow-{protocol}", protocol, job_s=0.012)
         self._queues = [*self._bystanders.values(), self._slow]
         await asyncio.gather(*(queue.create() for queue in self._queues))
         self._token = await self._set_quotas()
@@ -165,7 +165,7 @@ class _Day:
             yield queue.declare(partial(pause, _DECLARE_PAUSE_S))
         imported = random.choice(list(LINKS))
         yield self._import_into(self._bystanders[imported])
-        yield self._slow.publish_in_bulk(30, partial(pause, 1.0))
+        yield self._slow.publish_in_bulk(60, partial(pause, 0.5))
         yield self._exceed_a_namespace()
         yield self._watch_health()
         yield self._check_listings()
@@ -176,10 +176,11 @@ class _Day:
             yield self._keep_busy()
 
     async def _import_into(self, queue):
-        """Sends batches without a pause."""
+        """Lasts for several of the periods in which flow control acts."""
         batches = iter(range(_IMPORT_BATCHES))
 
         async def has_more():
+            await asyncio.sleep(0.2)
             return next(batches, None) is not None
 
         await asyncio.sleep(self._random.uniform(0.1, 1.5))

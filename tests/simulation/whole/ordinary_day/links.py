@@ -25,7 +25,7 @@ from tests.simulation.whole.ordinary_day.ports import HttpFailure
 WINDOW = 50
 _POLL_S = 20
 _CONNECTION_FORCED = 320
-_MQTT_SHUTTING_DOWN = 0x8B
+_MQTT_UNAVAILABLE, _MQTT_SHUTTING_DOWN = 0x88, 0x8B
 
 
 def is_serving(node):
@@ -407,5 +407,5 @@ class Mqtt(Link):
 
     def is_closure(self, error):
         if isinstance(error, MqttFailure):
-            return error.reason in (None, _MQTT_SHUTTING_DOWN)
+            return error.reason in (None, _MQTT_UNAVAILABLE, _MQTT_SHUTTING_DOWN)
         return super().is_closure(error)
