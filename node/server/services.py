@@ -795,8 +795,8 @@ class Services:
             await self._entries.stop(within_s=deadline.left_s())
             await self._publisher.stop(within_s=deadline.left_s())
             await self._producing.stop(within_s=deadline.left_s())
-            await self._admission.stop(within_s=deadline.left_s() / 2)
             if deadline.left_s():
+                await self._admission.stop(within_s=deadline.left_s() / 2)
                 await self._events.flush(within_s=deadline.left_s())
         finally:  # Refusing work reads the catalog, whose storage may have failed.
             self._producing.queues.halt()

@@ -128,12 +128,14 @@ async def test_a_waiting_pull_is_sent_to_another_node(sqs):
     assert (await pull()).deliveries
 
 
-@pytest.mark.parametrize("delay_ms", [0, 6])
+@pytest.mark.parametrize("delay_ms", [0, 2])
 @with_sqs(nodes=3)
 async def test_an_administrative_call_finishes_or_is_refused(sqs, *, delay_ms):
     """A deletion waits for the event log, whose writer ends with the services."""
     await sqs.create("jobs")
-    services = sqs.cluster.nodes[3].services
+    broker, services = sqs.cluster.nodes[3].broker, sqs.cluster.nodes[3].services
+    broker.cluster.start_draining()
+    await broker.hand_over_leaderships(within_s=5.0)
     await asyncio.sleep(1)
     began = now()
     request = admin_pb2.DeleteTopicRequest(name="jobs")
@@ -142,7 +144,7 @@ async def test_an_administrative_call_finishes_or_is_refused(sqs, *, delay_ms):
     await services.stop(grace_s=1.0)
     await deletion
     assert now() - began < 0.1
-    events = sqs.cluster.nodes[3].broker.catalog.events.values()
+    events = broker.catalog.events.values()
     assert "DeleteTopic" in [event.operation for event in events]
     with pytest.raises(RequestRefused, match="NODE_DRAINING"):
         await services.api.admin.delete_topic(request, RequestContext())
