@@ -283,7 +283,8 @@ class ProduceService:
             if len(batches) > 1:
                 await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
             while (full := self.queues.full_budget(batches, size, user)) is not None:
-                with self.queues.gate.waiting(size):
+                # The transport buffers about as much again of a stream that is not read.
+                with self.queues.gate.waiting(2 * size):
                     await full.given()
         except RequestRefused as refused:
             answer(_error_response(request, refused))

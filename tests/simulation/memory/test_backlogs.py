@@ -46,9 +46,11 @@ async def test_native_producers_wait_at_the_memory_limit(cluster, client):
     sending = asyncio.gather(stream(), client.send("t", b"unary"))
     await asyncio.sleep(3)
     assert await stored() == []
+    assert services.unadmitted_bytes > 0
     services.block_publishers(False)
     await sending
     assert await stored() == [b"streamed", b"unary"]
+    assert services.unadmitted_bytes == 0
 
 
 @pytest.mark.longer
