@@ -198,7 +198,12 @@ class BystandersWorkload(Workload):
 
     async def finish(self) -> None:
         """The waits depend on the machine, so they are shown and not judged."""
-        print("The longest waits of the bystanders, in seconds:")
-        for queue, waits in sorted(self._checker.longest_waits_s.items()):
-            shown = (f"{request} {wait_s:.2f}" for request, wait_s in sorted(waits.items()))
-            print(f"  {queue:9} {', '.join(shown)}")
+        _show_waits("of the bystanders", self._checker.longest_waits_s)
+        _show_waits("of requests while another node was restarted", self._checker.beside_restarts_s)
+
+
+def _show_waits(subject: str, waits_s: dict[str, dict[str, float]]) -> None:
+    print(f"The longest waits {subject}, in seconds:")
+    for queue, waits in sorted(waits_s.items()):
+        shown = (f"{request} {wait_s:.2f}" for request, wait_s in sorted(waits.items()))
+        print(f"  {queue:9} {', '.join(shown)}")
