@@ -157,3 +157,22 @@ async def test_an_mqtt_client_of_an_unknown_version_gets_no_connack(cluster):
     await cluster.nodes[1].stop()
     await client.closing()
     assert client.packets == []
+
+
+@with_sqs
+async def test_a_pull_does_not_wait_for_a_queue_leader_that_has_ended(sqs):
+    """The leader ends in each of the loop's iterations in turn, as it does at a hand-over."""
+    await sqs.create("jobs")
+    node = sqs.cluster.nodes[1]
+    (group_id,) = node.broker.catalog.topic_by_name("default/jobs").group_ids
+    for iterations in range(8):
+        await sqs.send("jobs", "job")
+        began = now()
+        pull = asyncio.create_task(sqs.receive("jobs", WaitTimeSeconds=20))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        node.services._consuming.dispatchers.dispatcher(group_id).end()
+        (message,) = await pull
+        assert now() - began < PROMPT_S
+        await sqs.delete("jobs", message)
+        await asyncio.sleep(5)

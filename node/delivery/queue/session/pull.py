@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from cluster import features
-from cluster.api import ProposalOutcomeUnknown
+from cluster.api import NotLeader, ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
@@ -592,6 +592,8 @@ async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) 
 
 
 def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsumer:
+    if leader.has_ended:  # The pull has waited since it found the leader.
+        raise NotLeader("leadership was lost")
     pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
         # Otherwise the pull would miss the newest records of its key.
