@@ -106,11 +106,11 @@ class PublishWindow:
     def _next_limit(self, period_s: float, share_per_s: float) -> float:
         sent_per_s = (self._sent() - self._sent_before) / period_s
         factor = share_per_s / sent_per_s if sent_per_s > 0 else inf
-        if factor < 1:
-            used_bytes = min(self.limit_bytes, self._peak_bytes)
-            return max(WINDOW_BYTES_MIN, max(factor, 0.5) * used_bytes)
-        periods = min(period_s / PERIOD_S, 32)  # More could overflow.
-        return min(factor, exp2(periods)) * self.limit_bytes
+        step = exp2(min(period_s / PERIOD_S, 32))  # After a long idle time, it would overflow.
+        if factor >= 1:
+            return min(factor, step) * self.limit_bytes
+        used_bytes = min(self.limit_bytes, self._peak_bytes)
+        return max(WINDOW_BYTES_MIN, max(factor, 1 / step) * used_bytes)
 
     def _begin_period(self) -> None:
         self._began_at = asyncio.get_running_loop().time()
