@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from cluster.calls import PeerCalls
+from cluster.load import LoadMeter
 from cluster.tasks import TaskGroup
 from node.api.access.ticket import Ticket
 from node.api.auth.options import AuthMode
@@ -24,6 +25,7 @@ from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
 from node.base.work.runners import PacedWork
+from node.log.produce.flow_control import PublishWindow
 from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
 from node.protocols.connection.listener import Port
@@ -129,11 +131,17 @@ def _channels(work: PacedWork, tasks: TaskGroup) -> ChannelApi:
     calls = PeerCalls(1, cast("Any", None))
     catalog = SimpleNamespace(member=bool)
     cluster: Any = SimpleNamespace(node_id=1, peers=[], is_alive=bool, calls=calls, catalog=catalog)
+    cluster.load = LoadMeter(busy_s=float)
     admission: Any = SimpleNamespace(
         quotas=PrincipalQuotas(TopicCatalog(), NodeCounters()), authorize=authorize
     )
     live = LiveFanOut(cluster, work, NodeCounters(), tasks)
     return ChannelApi(live, SubscriptionCounts(cluster, live, work), admission, work)
+
+
+def _unlimited_window(_client: object) -> PublishWindow:
+    """Needs no flow control, because no entry is ever stored."""
+    return PublishWindow(cast("Any", None), int)
 
 
 def check_connection(data: bytes) -> bool:
@@ -144,6 +152,7 @@ def check_connection(data: bytes) -> bool:
         api = SimpleNamespace(
             callers=SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone),
             admin=SimpleNamespace(stream_keys=streams, topology=streams),
+            publisher=SimpleNamespace(new_window=_unlimited_window),
             stream_entries=streams,
             stream_groups=streams,
             wall_ms=int,

@@ -19,7 +19,9 @@ from node.store.metadata.partition_router import PartitionRouter
 
 # A message, or a client's own batch, costs about as much CPU time as this many further bytes.
 REQUEST_BYTES = 4 << 10
-WINDOW_BYTES_MIN = 32 * REQUEST_BYTES
+WINDOW_BYTES_MIN = 512 << 10  # Smaller batches would cost publishers more than consumers gain.
+# Deliveries below this part of a publisher's rate take too little of a node to compete for it.
+_NEGLIGIBLE_SHARE = 0.01
 
 
 class FlowControl:
@@ -43,15 +45,17 @@ class FlowControl:
             if (leadership := self._router.leadership(group_id)) is not None:
                 yield leadership[0]
 
-    def fair_share_per_s(self, path: Iterable[int]) -> float:
+    def fair_share_per_s(self, path: Iterable[int], sent_per_s: float) -> float:
         """Returns the messages per second that a publisher may send through this node and those of
         `path`. It is infinite unless one is short of CPU, and deliveries compete for that."""
         publishers = self._count_publisher()
         loads = [self._load_of(node_id) for node_id in {self._router.node_id, *path}]
-        backlogs = sum(load.backlogs for load in loads)
-        if not backlogs or not any(load.is_short_of_cpu for load in loads):
+        if not any(load.is_short_of_cpu for load in loads):
             return inf
-        return sum(load.delivered_per_s for load in loads) / (backlogs + publishers)
+        delivered_per_s = sum(load.delivered_per_s for load in loads)
+        if delivered_per_s <= _NEGLIGIBLE_SHARE * sent_per_s:
+            return inf
+        return delivered_per_s / (publishers + sum(load.backlogs for load in loads))
 
     def _count_publisher(self) -> int:
         """Counts the caller, and returns how many publishers have recently asked."""
@@ -70,7 +74,7 @@ class PublishWindow:
     """Limits the size of one publisher's unanswered requests, each with REQUEST_BYTES added.
 
     In each period, the limit moves toward the size at which the publisher sends its fair share, by
-    at most a factor of two. `sent` returns a running count of the messages that count toward it.
+    a factor of up to two. `sent` returns a running count of the messages that count toward it.
     """
 
     _flow: FlowControl
@@ -98,13 +102,14 @@ class PublishWindow:
         self._peak_bytes = max(self._peak_bytes, unanswered_bytes)
         period_s = asyncio.get_running_loop().time() - self._began_at
         if period_s >= PERIOD_S:
-            limit_bytes = self._next_limit(period_s, self._flow.fair_share_per_s(path()))
+            limit_bytes = self._next_limit(period_s, path())
             self._is_shrinking = limit_bytes < min(self.limit_bytes, unanswered_bytes)
             self.limit_bytes = limit_bytes
             self._begin_period()
 
-    def _next_limit(self, period_s: float, share_per_s: float) -> float:
+    def _next_limit(self, period_s: float, path: Iterable[int]) -> float:
         sent_per_s = (self._sent() - self._sent_before) / period_s
+        share_per_s = self._flow.fair_share_per_s(path, sent_per_s)
         factor = share_per_s / sent_per_s if sent_per_s > 0 else inf
         step = exp2(min(period_s / PERIOD_S, 32))  # After a long idle time, it would overflow.
         if factor >= 1:

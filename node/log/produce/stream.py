@@ -94,14 +94,16 @@ class ProduceSession:
     async def take(self, size: int) -> StreamRequest:
         """Waits until the budget admits a batch of `size` bytes, and returns its request."""
         request = StreamRequest(size)
-        while not (self.budget.fits(request.held_bytes) and self._has_window()):
+        while self.budget.requests and not self._has_room(request):
             await self.budget.given()
         self.budget.take(request.held_bytes)
-        if self._window is not None:
+        if self._window is not None and self.budget.requests > 1:
             self._window.adjust(self._unanswered_bytes(), self._path)
         return request
 
-    def _has_window(self) -> bool:
+    def _has_room(self, request: StreamRequest) -> bool:
+        if not self.budget.fits(request.held_bytes):
+            return False
         return self._window is None or self._window.admits(self._unanswered_bytes())
 
     def _unanswered_bytes(self) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 
 from cluster.loop_pass import Stage, running_pass
 from node.base.progress import Progress
-from node.log.produce.flow_control import REQUEST_BYTES, PublishWindow
+from node.log.produce.flow_control import REQUEST_BYTES, WINDOW_BYTES_MIN, PublishWindow
 from node.messaging.routing.copies import (
     CopySequence,
     Failures,
@@ -103,7 +103,8 @@ class OrderedPublisher(ABC):
             self._tags = []
             self._batch_bytes = 0
             self.submit(messages, done)
-            self._window.adjust(self._unanswered_bytes, self._path)
+            if self._unanswered_bytes >= WINDOW_BYTES_MIN:
+                self._window.adjust(self._unanswered_bytes, self._path)
 
     @abstractmethod
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
@@ -115,7 +116,7 @@ class OrderedPublisher(ABC):
         copies = self._core.copies
         return (
             self._held_bytes < HELD_BYTES_MAX
-            and self._window.admits(self._unanswered_bytes)
+            and (not self._unanswered_bytes or self._window.admits(self._unanswered_bytes))
             and (not self._user or copies.shares.fits(self._user))
             and copies.has_room(self._sequence.last_topics)
         )

@@ -31,6 +31,13 @@ with_slow_rounds = simulated(
 )
 
 
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch):
+    """Lets a flood consist of fewer messages, which are costly to simulate."""
+    for module in ("log.produce.flow_control", "messaging.routing.publisher"):
+        monkeypatch.setattr(f"node.{module}.WINDOW_BYTES_MIN", 128 << 10)
+
+
 def make_busy(cluster, *node_ids):
     """Makes these nodes short of CPU, and the others idle."""
     for node_id, node in cluster.nodes.items():
@@ -85,12 +92,19 @@ async def test_only_the_nodes_on_its_path_slow_a_publisher(cluster, *, node, is_
     assert bool(delayed(cluster)) == is_slowed
 
 
+@pytest.mark.parametrize("job_s", [60, 0.5])
 @with_slow_rounds
-async def test_a_publisher_may_use_all_of_a_node_that_delivers_nothing(cluster):
+async def test_a_publisher_may_use_all_of_a_node_that_delivers_little(cluster, *, job_s):
     flood = await open_flood(cluster)
     make_busy(cluster, 1, 2, 3)
-    async with running(flood.publish()):
-        await asyncio.sleep(2)
+
+    async def work():
+        while True:
+            await asyncio.sleep(job_s)
+            await flood.take()
+
+    async with running(flood.publish(), work()):
+        await asyncio.sleep(3)
     assert flood.published > 3 * flood.pipelined
     assert not delayed(cluster)
 
