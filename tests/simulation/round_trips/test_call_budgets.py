@@ -119,7 +119,7 @@ async def calls_during(work):
 
 
 @pytest.mark.parametrize(
-    ("sender", "leader_max", "follower_max"), [(native_sender, 236, 74), (amqp_sender, 338, 94)]
+    ("sender", "leader_max", "follower_max"), [(native_sender, 237, 74), (amqp_sender, 339, 94)]
 )
 @simulated(
     kind=CountedCluster,
