@@ -22,6 +22,7 @@ from node.partition.offset_bits import offsets_of
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
+from quorumq.v1.records_pb2 import Record
 
 _COUNT_TAG = b"\x10"  # of RecordBatch.record_count, with which a node begins every batch
 
@@ -139,10 +140,11 @@ def has_only_tombstones(batch: bytes | memoryview) -> bool:
     try:
         if is_costly(batch):
             return False
-        merged = parse(wire.MergedRecordBatch, decompressed(bytes(batch)))
+        records = parse(wire.OpaqueRecordBatch, decompressed(bytes(batch))).records.records
+        merged = parse(Record, b"".join(records))  # Serialized messages merge by concatenation.
     except BatchRefused:
         return False
-    return not merged.records.records.HasField("value")
+    return not merged.HasField("value")
 
 
 def batch_without(batch: bytes, skipped: int) -> bytes:
