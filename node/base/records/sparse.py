@@ -22,7 +22,6 @@ from node.partition.offset_bits import offsets_of
 from node.v1 import command_pb2
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
-from quorumq.v1.records_pb2 import Record
 
 _COUNT_TAG = b"\x10"  # of RecordBatch.record_count, with which a node begins every batch
 
@@ -141,7 +140,7 @@ def has_only_tombstones(batch: bytes | memoryview) -> bool:
         if is_costly(batch):
             return False
         records = parse(wire.OpaqueRecordBatch, decompressed(bytes(batch))).records.records
-        merged = parse(Record, b"".join(records))  # Serialized messages merge by concatenation.
+        merged = parse(records_pb2.Record, b"".join(records))  # Concatenated messages merge.
     except BatchRefused:
         return False
     return not merged.HasField("value")
