@@ -80,7 +80,9 @@ def test_automatic_workers_fit_into_the_limit(monkeypatch, limit_mib, workers):
 @asynccontextmanager
 async def watched():
     """Yields a worker with a limit of 1,000 MiB, which uses the sum of its `sizes`, in MiB."""
-    sizes, blocks, heap = {}, [], []
+    sizes = {}
+    blocks = []
+    heap = []
     worker = SimpleNamespace(sizes=sizes, blocks=blocks, heap=heap, unadmitted_bytes=0)
     worker.block_publishers = blocks.append
     worker.counters = NodeCounters()
