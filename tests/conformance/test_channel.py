@@ -11,13 +11,21 @@ import grpc
 import pytest
 
 from node.base.rpc.call import Handler
-from quorumq import methods
+from quorumq import grpc_channel, methods
 from quorumq.channel import CallFailed, Channel
 from quorumq.errors import ConnectionLost, QuorumqError, Unreachable, from_status
 from quorumq.produce_link import ProduceLink
 from quorumq.v1 import messaging_pb2 as pb
 from tests.client_harness.backends import Harness, Run, all_backends, ask, both_backends, in_process
 from tests.client_harness.model import Refused
+
+
+@pytest.fixture
+def fixed_receive_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC otherwise enlarges its windows by the bandwidth that it measures, so the amount that it
+    buffers would depend on the machine."""
+    options = (*grpc_channel._OPTIONS, ("grpc.http2.bdp_probe", 0))
+    monkeypatch.setattr(grpc_channel, "_OPTIONS", options)
 
 
 def _commit(subscription: str) -> pb.CommitRequest:
@@ -440,6 +448,7 @@ def test_a_stream_that_nobody_serves(run: Run) -> None:
 
 
 @pytest.mark.longer
+@pytest.mark.usefixtures("fixed_receive_window")
 @all_backends
 def test_a_slow_reader_holds_the_handler_back(run: Run) -> None:
     sent = 0
@@ -463,6 +472,7 @@ def test_a_slow_reader_holds_the_handler_back(run: Run) -> None:
 
 
 @pytest.mark.longer
+@pytest.mark.usefixtures("fixed_receive_window")
 @all_backends
 def test_a_thousand_streams_at_a_time_and_one_that_nobody_reads(run: Run) -> None:
     sent = 0
