@@ -70,6 +70,7 @@ class KafkaConnection(PipelinedConnection):
         self._work = server.node.api.work
         self._sasl = SaslRequests(self.login)
         self._window = server.node.api.publisher.new_window(self.activity)
+        self._fetch: KafkaCall | None = None  # the latest
         self.expect_login(LOGIN_S_MAX)
 
     def start_requests(self) -> bool:
@@ -113,6 +114,7 @@ class KafkaConnection(PipelinedConnection):
             route = None if is_bare else self._routes.get(api_key)
             traffic = None if route is None else route.traffic
             if not self.has_turn(overlaps=route is not None and route.overlaps):
+                self._end_wait_if_urgent()
                 return True
             needs_login = route is not None and not route.precedes_login
             if not (needs_login and login.is_trusted):
@@ -148,6 +150,14 @@ class KafkaConnection(PipelinedConnection):
                     self._window.adjust(self._unanswered_bytes(), path=tuple)
         return False
 
+    def _end_wait_if_urgent(self) -> None:
+        """Ends the wait of a running fetch if an urgent request is next."""
+        if self._fetch is None or (head := self._frames.head()) is None:
+            return
+        _, api_key = head
+        if (route := self._routes.get(api_key)) is not None and route.is_urgent:
+            self._fetch.stop_waiting()
+
     async def _log_in_without_sasl(self, exchange: Exchange, route: KafkaRoute) -> None:
         """Closes the connection if that fails, because Kafka has no error for a missing login."""
         try:
@@ -171,6 +181,9 @@ class KafkaConnection(PipelinedConnection):
             throttle_ms,
             lambda: self.is_congested,
         )
+        if route.traffic is Traffic.CONSUME:
+            self._fetch = call
+            self._end_wait_if_urgent()
         error_name = ""
         self.activity.name = request.client_id[:NAME_LENGTH_MAX]
         try:

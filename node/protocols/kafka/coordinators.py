@@ -26,7 +26,7 @@ class KafkaCoordinators(KafkaModule):
     """Directs clients to the node that serves a group or a transactional id."""
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(FindCoordinatorRequest, 0, 6, self._find)
+        yield KafkaRoute(FindCoordinatorRequest, 0, 6, self._find, is_urgent=True)
 
     async def _find(self, call: KafkaCall, request: Any) -> Any:
         is_batched = call.version >= _FIRST_BATCHED_VERSION

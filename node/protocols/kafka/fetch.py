@@ -163,7 +163,7 @@ class KafkaFetch(KafkaModule):
         quiet = self._quiet_partitions(call, fetch)
         if quiet is None:
             fetch.quiet_rows = [b""] * len(asked)
-            await self._wait(call, fetch, request.max_wait_ms / 1000, asyncio.Event())
+            await self._wait(call, fetch, request.max_wait_ms / 1000, call.new_wake_up())
         else:
             await self._wait_beside_quiet(call, fetch, quiet)
         rows: list[FetchAnswer | bytes] = list(fetch.quiet_rows)
@@ -212,7 +212,7 @@ class KafkaFetch(KafkaModule):
             # One stays active, because a fetch without a readable partition does not wait.
             if first := next(filter(None, fetch.quiet_rows), None):
                 fetch.quiet_rows[fetch.quiet_rows.index(first)] = b""
-            woken = asyncio.Event()
+            woken = call.new_wake_up()
             quiet.on_change = woken.set if quiet_count else ignore
             await self._wait(call, fetch, deadline.left_s(), woken)
             if len(answers) == quiet_count or not deadline.left_s():
@@ -273,13 +273,14 @@ class KafkaFetch(KafkaModule):
                 for partition in partitions:
                     partition.prefers_replica = True
                 elsewhere |= await self._replicas.closer(call, request.rack_id, partitions)
+            may_wait = call.may_wait and not (self._is_draining or elsewhere)
             await self._log.wait(
                 [partition for partition in partitions if partition not in elsewhere]
                 if elsewhere
                 else partitions,
                 call.context,
                 min_bytes=min(request.min_bytes, RESPONSE_BYTES_MAX),
-                wait_s=0 if self._is_draining or elsewhere else wait_s,
+                wait_s=wait_s if may_wait else 0,
                 woken=woken,
             )
         except RequestRefused as refused:

@@ -54,7 +54,7 @@ class MetadataRequests(KafkaModule):
         self._listed_until: dict[int, float] = {}  # by node id
 
     def routes(self) -> Iterable[KafkaRoute]:
-        yield KafkaRoute(MetadataRequest, 0, 12, self._metadata)
+        yield KafkaRoute(MetadataRequest, 0, 12, self._metadata, is_urgent=True)
 
     def start(self) -> None:
         self._server.tasks.start(self._watch_brokers(), name="brokers")

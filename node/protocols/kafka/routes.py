@@ -40,7 +40,20 @@ class KafkaCall:
     throttle_ms: Callable[[], int]
     is_congested: Callable[[], bool] = lambda: False  # whether records must be held back
     first_error: KafkaCode = KafkaCode.NONE
+    may_wait: bool = True  # for records
+    _woken: asyncio.Event | None = None
     _unpaced_rows: int = 0
+
+    def new_wake_up(self) -> asyncio.Event:
+        """Returns an event for the next wait for records. `stop_waiting` sets it."""
+        self._woken = asyncio.Event()
+        return self._woken
+
+    def stop_waiting(self) -> None:
+        """Makes a fetch answer with the records that there are now."""
+        self.may_wait = False
+        if self._woken is not None:
+            self._woken.set()
 
     def fail(self, why: KafkaCode | RequestRefused) -> KafkaCode:
         """Returns the code to put in the response. Metrics count the first one of each request."""
@@ -120,6 +133,9 @@ class KafkaRoute:
     # The request starts only when the caller is within this quota. The handler must charge it.
     traffic: Traffic | None = None
     precedes_login: bool = False
+    # The request ends the wait of a fetch ahead of it. A client that looks for a new leader or
+    # coordinator would otherwise wait for its own idle fetch at each step.
+    is_urgent: bool = False
 
     @property
     def name(self) -> str:

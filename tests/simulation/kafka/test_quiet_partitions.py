@@ -1,8 +1,10 @@
 """Checks that partitions without new records cost a fetch little, and still report every change."""
 
 import asyncio
+from itertools import product
 
 import pytest
+from kafka.protocol.metadata import FindCoordinatorRequest, MetadataRequest
 
 from node.log.read.quiet import QUIET_S
 from quorumq import methods
@@ -109,3 +111,22 @@ async def test_a_revoked_right_applies_to_quiet_partitions(setup, user):
     await setup.revoke("reader", "consume default/wide")
     errors = found(await fetch(reader, *START, topic="wide"))
     assert errors == dict.fromkeys(range(PARTITIONS), "TOPIC_AUTHORIZATION_FAILED")
+
+
+@pytest.mark.parametrize("partitions", [1, PARTITIONS])
+@with_quiet_partitions
+async def test_only_a_search_for_a_node_ends_the_wait_of_the_fetch_ahead(
+    _cluster, _writer, reader, *, partitions
+):
+    offsets = START[:partitions]
+    searches = (MetadataRequest(topics=[]), 12), (FindCoordinatorRequest(key="group"), 2)
+    for search, pause_s in product(searches, (0, 1)):
+        waiting = asyncio.create_task(fetch(reader, *offsets, max_wait_ms=60_000))
+        await asyncio.sleep(pause_s)
+        await asyncio.wait_for(reader.send(*search), 0.4)
+        assert [values_in(one) for one in await waiting] == [{}] * partitions
+
+    fetches = [asyncio.create_task(fetch(reader, *offsets, max_wait_ms=500)) for _ in range(2)]
+    done, _ = await asyncio.wait(fetches, timeout=0.4)
+    assert not done
+    await asyncio.gather(*fetches)
