@@ -10,7 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -63,7 +63,7 @@ class ConsumerStream:
     fit into `attach_within_bytes`. With `merges_settled`, consecutive small ones share a message.
     """
 
-    caller: Call | None
+    call: Call
     write: Send[wire.ConsumeResponse]
     draining: asyncio.Event
     wall_ms: Callable[[], int]
@@ -75,6 +75,7 @@ class ConsumerStream:
     reviews: WeakValueDictionary[int, IdleReviews]  # of the node, by heartbeat interval
     attach_within_bytes: int = 0
     merges_settled: bool = False
+    attaches_many: bool = False  # A delivery can carry several answers.
 
     def __post_init__(self) -> None:
         # Half of a lease may be over when this node is lost, and the consumer notices that after
@@ -93,12 +94,7 @@ class ConsumerStream:
         self._written = asyncio.Event()
         self._is_silent = True  # Nothing has been written since the last `_review`.
         self._was_leaderless = False
-        self.answers = DeferredAnswers(self._send_settled)
-
-    @property
-    def call(self) -> Call:
-        assert self.caller is not None, "a shared session has no caller"
-        return self.caller
+        self.answers = DeferredAnswers(self._send_settled, shares_delivery=self.attaches_many)
 
     @property
     def attaches_settled(self) -> bool:
@@ -309,12 +305,12 @@ class ConsumerSession(ABC):
     async def _serve(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         async with self._tasks as tasks:
             self._start(tasks, requests)
-            with ExitStack() as stack:
-                stack.callback(self._stop)
-                if self._stream.caller is not None:
-                    tasks.start(self._stream.follow_draining(), name="draining")
-                    stack.enter_context(self._stream.sending_heartbeats())
-                await self._stream.write_all()
+            tasks.start(self._stream.follow_draining(), name="draining")
+            try:
+                with self._stream.sending_heartbeats():
+                    await self._stream.write_all()
+            finally:
+                self._stop()
 
     @abstractmethod
     def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
@@ -322,6 +318,11 @@ class ConsumerSession(ABC):
 
     def _stop(self) -> None:
         self._tasks.cancel()
+
+    def _topic_grew(self, topic: Topic, added: range, flow: FlowControl) -> None:
+        self._topic = topic
+        if self._is_all_paused:
+            flow.pause(added, is_paused=True)
 
     def _control_flow(self, request: pb.ConsumeRequest, flow: FlowControl) -> None:
         """Handles any request but a settlement, a commit or a close. Raises RequestRefused."""

@@ -25,8 +25,10 @@ class DeferredAnswers:
     waiting for the answer, so nothing is deferred for a while.
     """
 
-    def __init__(self, send: Callable[[pb.Settled], None]) -> None:
-        self.shares_delivery = False  # One delivery can carry several answers.
+    def __init__(
+        self, send: Callable[[pb.Settled], None], *, shares_delivery: bool = False
+    ) -> None:
+        self._shares_delivery = shares_delivery  # One delivery can carry several answers.
         self._send = send
         self._answers: deque[tuple[float, pb.Settled]] = deque()  # with the time of arrival
         self._has_job = False
@@ -50,7 +52,7 @@ class DeferredAnswers:
         """Sends the answer now or later, but never before an earlier one."""
         now = self._loop.time()
         may_wait = self._has_job and self._paused_until <= now < self._overlaps_until
-        limit = _CARRIED_MAX if self.shares_delivery else _DEFERRED_MAX
+        limit = _CARRIED_MAX if self._shares_delivery else _DEFERRED_MAX
         if may_wait and len(self._answers) < limit:
             self._answers.append((now, settled))
             if self._timer is None:
@@ -67,7 +69,7 @@ class DeferredAnswers:
         while self._answers:
             _, settled = self._answers.popleft()
             carried.append(settled)
-            if not self.shares_delivery:
+            if not self._shares_delivery:
                 break
         return carried
 

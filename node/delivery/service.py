@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -16,10 +16,7 @@ from node.base.rpc.call import HOLD_S, Call, Deadline, Send
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.methods import FORWARDED_CONSUME
 from node.base.rpc.peer_channel import NodeChannels
-from node.delivery.consumer_stream import (
-    ConsumerStream,
-    SessionRequest,
-)
+from node.delivery.consumer_stream import ConsumerStream, SessionRequest
 from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.dead_letters.mover import DeadLetterMover
 from node.delivery.dead_letters.redrive_coordinator import AdmitRedrive, RedriveCoordinator
@@ -27,23 +24,30 @@ from node.delivery.dead_letters.redriver import Redriver
 from node.delivery.idle_subscriptions import IdleSubscriptions
 from node.delivery.liveness.heartbeats import NodeHeartbeats
 from node.delivery.liveness.timeouts import NODE_HEARTBEAT
-from node.delivery.push.sources import ReplicatedSources, SessionRole
+from node.delivery.push.sources import (
+    SESSION_TIMEOUT_MS,
+    ConsumerKind,
+    ReplicatedSources,
+    SessionRole,
+)
 from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.receipts import subscription_of
+from node.delivery.queue.session.consume_session import ConsumeSession
 from node.delivery.queue.session.fetcher import LEASING_MAX, QueueFetcher
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.pull import PullService
-from node.delivery.queue.session.session import ConsumeSession
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlements import SettlementForwarder
 from node.delivery.queue.session.supply_feed import DemandPools
 from node.delivery.queue.settings_in_force import SettingsCache
+from node.delivery.selectors import check_selector
 from node.delivery.session_opening import hold_ms, new_session_id, session_request
 from node.delivery.stream.owners import PartitionOwners
 from node.delivery.stream.session import StreamSession
 from node.log.events.service import EventLog
 from node.log.read.positions import PositionService
+from node.log.read.request import MESSAGE_BYTES_MAX
 from node.log.read.reviews import IdleReviews
 from node.log.read.service import ReadService
 from node.store.metadata.catalog_access import CatalogAccess
@@ -108,7 +112,7 @@ class ConsumeService:
         self._heartbeats = NodeHeartbeats(router, calls, tasks)
         self._reviews = WeakValueDictionary[int, IdleReviews]()
         self._sessions = SessionServices(
-            router, self._settling, self._open_link, draining, self._heartbeats
+            router, self._settling, self._open_link, draining, self._heartbeats, self._pools
         )
         self._pulling = PullService(router, self.dispatchers, self._pools, tasks, draining)
         leasing = asyncio.Semaphore(LEASING_MAX)
@@ -121,7 +125,12 @@ class ConsumeService:
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
         self.sources = ReplicatedSources(
-            self._shared_session, settings_of, platform.clock.wall_ms, tasks, reading.ahead
+            self._sessions,
+            self._shared_consumer,
+            settings_of,
+            platform.clock.wall_ms,
+            tasks,
+            reading.ahead,
         )
 
     # --- Consume ---------------------------------------------------------------------------------
@@ -138,7 +147,14 @@ class ConsumeService:
         request."""
         topic, subscription = await self._find_subscription(opened, Deadline(HOLD_S))
         await refuse_active_group(self._access, topic, subscription)
-        request = self._session_request(opened, topic, subscription)
+        request = session_request(
+            opened,
+            topic,
+            subscription,
+            node_id=self._machine_id,
+            now_ms=self._wall_ms(),
+            random=self._random,
+        )
         if opened.selector:
             await self._router.ensure_cluster_version(features.SELECTORS)
         stream = self._new_stream(request, call, send)
@@ -157,39 +173,52 @@ class ConsumeService:
                 with listed(request, None):
                     await member.run(requests)
             else:
-                with self._queue_session(request, stream) as session, listed(request, session):
-                    await session.run(requests)
+                with self._pools.join(
+                    topic, subscription.subscription_id, request.partitions
+                ) as pool:
+                    session = ConsumeSession(request, stream, self._sessions, pool)
+                    with listed(request, session):
+                        await session.run(requests)
         finally:
             self._counters.consume_streams_now -= 1
 
-    @asynccontextmanager
-    async def _shared_session(
-        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse], role: SessionRole
-    ) -> AsyncIterator[ConsumeSession]:
-        """Builds the session that the consumers of protocol adapters share on this node."""
-        is_selective = role is SessionRole.TAKEOVER or opened.selector
+    async def _shared_consumer(
+        self, names: pb.AckRequest, kind: ConsumerKind
+    ) -> tuple[Topic, own.OpenConsumer]:
+        """Describes a new session that the consumers of protocol adapters share on this node."""
+        is_selective = kind.role is SessionRole.TAKEOVER or kind.selector
         version = features.SELECTORS if is_selective else features.DECLARED_QUEUES
         await self._router.ensure_cluster_version(version)
-        topic, subscription = await self._find_subscription(opened, Deadline(HOLD_S))
-        request = self._session_request(opened, topic, subscription)
-        request.consumer.consumer_name = f"shared by node {self._router.node_id}"
-        request.consumer.avoids_groups = role is SessionRole.UNGROUPED
-        if role is SessionRole.TAKEOVER:
-            prefix = f"{TAKEOVER_PREFIX}{request.consumer.opened_at_ms:015d}-"
-            request.consumer.session_id = prefix + request.consumer.session_id
-        stream = self._new_stream(request, None, send)
-        with self._queue_session(request, stream, own.Presence()) as session:
-            yield session
+        topic, _ = await self._find_subscription(names, Deadline(HOLD_S))
+        if kind.selector:
+            check_selector("open.selector", kind.selector)
+        now_ms = self._wall_ms()
+        prefix = f"{TAKEOVER_PREFIX}{now_ms:015d}-" if kind.role is SessionRole.TAKEOVER else ""
+        consumer = own.OpenConsumer(
+            subscription_id=kind.subscription_id,
+            session_id=prefix + new_session_id(self._random),
+            session_timeout_ms=SESSION_TIMEOUT_MS,
+            consumer_name=f"shared by node {self._router.node_id}",
+            lease_ms=0,
+            message_bytes_max=MESSAGE_BYTES_MAX,
+            accepts_zstd=True,
+            node_id=self._machine_id,
+            opened_at_ms=now_ms,
+            priority=kind.priority,
+            is_pooled=True,
+            selector=kind.selector,
+            avoids_groups=kind.role is SessionRole.UNGROUPED,
+        )
+        return topic, consumer
 
     def _new_stream(
-        self, request: SessionRequest, call: Call | None, send: Send[wire.ConsumeResponse]
+        self, request: SessionRequest, call: Call, send: Send[wire.ConsumeResponse]
     ) -> ConsumerStream:
         may_attach = request.opened.accept_attached_settled
         return ConsumerStream(
             call,
             send,
-            # A shared session never drains, because closing connections return messages to it.
-            draining=asyncio.Event() if call is None else self._draining,
+            draining=self._draining,
             wall_ms=self._wall_ms,
             count_error=self._counters.count_error,
             hold_ms=hold_ms(request.consumer, request.subscription),
@@ -199,28 +228,12 @@ class ConsumeService:
             lacks_leader=partial(self._router.lacks_leader, request.topic),
             attach_within_bytes=request.consumer.message_bytes_max if may_attach else 0,
             merges_settled=request.opened.accept_more_settled,
+            attaches_many=request.opened.accept_more_attached,
         )
 
-    @contextmanager
-    def _queue_session(
-        self, request: SessionRequest, stream: ConsumerStream, presence: own.Presence | None = None
-    ) -> Iterator[ConsumeSession]:
-        subscription_id = request.subscription.subscription_id
-        with self._pools.join(request.topic, subscription_id, request.partitions) as pool:
-            yield ConsumeSession(request, stream, self._sessions, pool, presence)
-
-    def _session_request(
-        self, opened: pb.OpenSession, topic: Topic, subscription: Subscription
-    ) -> SessionRequest:
-        node_id = self._router.catalog.machine_of(self._router.node_id)
-        return session_request(
-            opened,
-            topic,
-            subscription,
-            node_id=node_id,
-            now_ms=self._wall_ms(),
-            random=self._random,
-        )
+    @property
+    def _machine_id(self) -> int:
+        return self._router.catalog.machine_of(self._router.node_id)
 
     def _open_link(self, node_id: int) -> LinkStream:
         """Opens a stream to the queue leaders on a node, which may be this one."""

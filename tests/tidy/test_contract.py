@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import grpc
 
+from node.delivery.queue.session.consume_session import SETTLES_MAX
 from node.delivery.queue.session.settlement_plan import RANGES_MAX, SETTLEMENTS_MAX
-from node.delivery.queue.session.settlement_sender import SETTLES_MAX
 from node.store.metadata.topics import subscription_settings, topic_settings
 from quorumq.v1 import admin_pb2 as pb
 from tests.tidy.source import ROOT

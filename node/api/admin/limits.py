@@ -9,9 +9,9 @@ from node.base.records.ingest import BYTES_LIMIT
 from node.delivery.consumer_stream import WINDOW_RECORDS_MAX
 from node.delivery.kafka_groups import model as groups
 from node.delivery.queue.scheduling.key_order import KEY_GROUPS_MAX
+from node.delivery.queue.session.consume_session import SETTLES_MAX
 from node.delivery.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
 from node.delivery.queue.session.settlement_plan import RANGES_MAX, SETTLEMENTS_MAX
-from node.delivery.queue.session.settlement_sender import SETTLES_MAX
 from node.delivery.subscriptions.consumers import RELEASES_MAX
 from node.delivery.subscriptions.records import CANCELS_MAX
 from node.partition import commands

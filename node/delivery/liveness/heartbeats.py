@@ -53,11 +53,10 @@ class _Heartbeat:
 
 
 class NodeHeartbeats:
-    """Sends the heartbeats. It also calls each function in `due` once, before the next ones, which
-    saves a session a timer of its own."""
+    """Sends the heartbeats, for as long as the node has sessions."""
 
     def __init__(self, router: PartitionRouter, calls: PeerCalls, tasks: TaskGroup) -> None:
-        self.due: dict[Callable[[], None], None] = {}
+        self._due: dict[Callable[[], None], None] = {}
         self._router = router
         self._calls = calls
         self._tasks = tasks
@@ -80,13 +79,17 @@ class NodeHeartbeats:
         if session.heard_at is None:
             session.heard_at = self._now()
 
+    def call_before_next(self, function: Callable[[], None]) -> None:
+        """Calls the function once before the next heartbeats, which saves a session a timer."""
+        self._due[function] = None
+
     def _leader_changed(self, _group_id: int) -> None:
         self._are_keys_outdated = True
 
     async def _run(self) -> None:
         while await self._has_sessions.wait():
             await asyncio.sleep(HEARTBEAT_S)
-            due, self.due = self.due, {}
+            due, self._due = self._due, {}
             async for function in PacedItems(due, _SESSIONS_PER_TURN):
                 function()
             await self._send_all()

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from cluster.loop_pass import Stage, running_pass
-from node.base.background.timing import Timer
+from node.base.background.timing import Timer, wait_until
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import PartitionHoldings, UnsentSettlement
@@ -53,7 +53,7 @@ _TAKE_S = 0.25
 _TAKE_ATTEMPTS = 8
 _QUIESCE_S = 1.0
 _RECOUNT_S = 0.25
-_READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
+_IDLE_S = 1.0
 
 
 @dataclass(slots=True)
@@ -86,11 +86,10 @@ class ReplicatedSource:
     is_private: bool = False
 
     def __post_init__(self) -> None:
-        # Called in each turn once the queue has message groups.
-        self.on_groups: Callable[[], None] | None = None
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
-        self.uses = 0  # The owner compares this to find out whether the source is idle.
+        self._uses = 0  # calls of `attach` and `take`
+        self._on_groups: Callable[[], None] | None = None
         self._rotation = self.roster.rotation
         self._shared: SharedSession | None = None
         self._ahead = LeaseAhead()
@@ -109,7 +108,7 @@ class ReplicatedSource:
         self, receiver: PushReceiver, *, is_exclusive: bool, options: ConsumerOptions = NO_OPTIONS
     ) -> None:
         """Ignores the options, which have chosen this source and are those of its session."""
-        self.uses += 1
+        self._uses += 1
         self._follow_settings()
         self.roster.join(receiver, is_exclusive=is_exclusive)
         try:
@@ -130,7 +129,7 @@ class ReplicatedSource:
         self.changed()
 
     async def take(self) -> tuple[SourcedMessage | None, int]:
-        self.uses += 1
+        self._uses += 1
         self._polls.calls += 1
         if self._loop.time() > self._polls.taken_at + PROMPT_S:
             self._polls.prompt_streak = 0
@@ -156,7 +155,7 @@ class ReplicatedSource:
         if (shared := self._shared) is None:
             return "", 0
         unanswered = sum(count - holdings.confirmed for holdings, count in shared.settlements())
-        return shared.session_id, shared.delivered + unanswered
+        return shared.consumer.session_id, shared.delivered + unanswered
 
     def is_standby(self, receiver: PushReceiver) -> bool:
         return self._rotation.is_standby(receiver)
@@ -218,13 +217,8 @@ class ReplicatedSource:
         request.CopyFrom(self.names)
         for holdings, entries in by_partition.items():
             holdings.add_settlements(request, disposition, entries)
-        shared.enlisted += len(receipts)
-        self.changed()
-        try:
+        with shared.enlisting(len(receipts)):
             yield request
-        finally:
-            shared.enlisted -= len(receipts)
-            self.changed()
 
     async def flush(self) -> None:
         if self._polls.leases_ahead and self._shared is not None and not self._rotation:
@@ -272,6 +266,18 @@ class ReplicatedSource:
             shared.delivered or shared.buffer or shared.paused or shared.settlements()
         )
 
+    async def until_unused(self) -> None:
+        """Returns when the source is idle, and nobody has used it for a while."""
+        uses_before_wait = -1
+        while not (self.is_idle and self._uses == uses_before_wait):
+            await wait_until(lambda: not self.roster.count, self.roster.left)
+            uses_before_wait = self._uses
+            await asyncio.sleep(_IDLE_S)
+
+    def watch_groups(self, on_groups: Callable[[], None]) -> None:
+        """Calls `on_groups` in each turn, once the queue has message groups."""
+        self._on_groups = on_groups
+
     def use_session(self, shared: SharedSession | None) -> None:
         if self._shared is not None:
             self._shared.end()
@@ -313,8 +319,8 @@ class ReplicatedSource:
                 self._must_send = self._must_send and shared.unsent > 0
             if self._timer.pending is None:
                 self._arrange_tick(shared)
-            if self.on_groups is not None and shared.session.has_groups:
-                self.on_groups()
+            if self._on_groups is not None and shared.has_groups:
+                self._on_groups()
         # The next single active consumer must not start before this one's messages are back.
         is_leaving = self._rotation.is_single_active and not self.roster.count
         if not (is_leaving and shared is not None and shared.paused):
@@ -325,7 +331,7 @@ class ReplicatedSource:
 
     def _serve_buffer(self, shared: SharedSession) -> None:
         """Delivers what consumers have room for, and gives back what must not wait for them."""
-        if shared.session.is_recalled or shared.session.has_groups:
+        if shared.take_recall() or shared.has_groups:
             self._recall(shared)
         if shared.buffer and not self._give_back_overdue(shared):
             self._deliver(shared)
@@ -365,18 +371,15 @@ class ReplicatedSource:
         They keep waiting where that could lose messages: the ones that they hold would return and
         use up their attempts, and some queues are deleted when they have no consumer.
         """
-        shared.has_new_read_failure = False
-        if shared.delivered or shared.buffer:
+        damage = shared.take_damage()
+        if damage is None or shared.delivered or shared.buffer:
             return
         if (settings := self.settings()) is None:
             return
         rules = settings.rules
         if rules is not None and (rules.auto_delete or rules.idle_expiry_ms is not None):
             return
-        failures = shared.read_failures(self._loop.time() - _READ_FAILURE_S)
-        damage = [why for why in failures if why.reason == "CORRUPT"]
-        if len(damage) == len(shared.session.partitions):
-            self.roster.cancel_all(damage[0])
+        self.roster.cancel_all(damage)
 
     def _request(self, shared: SharedSession) -> None:
         """Requests the records that are wanted. Their size is estimated from the last ones."""
@@ -417,7 +420,6 @@ class ReplicatedSource:
 
     def _recall(self, shared: SharedSession) -> None:
         """Gives back what is leased ahead or on its way, because other records must come first."""
-        shared.session.is_recalled = False
         if self._ahead.records:
             self._give_back(shared)
             shared.return_arrivals()
@@ -542,7 +544,7 @@ class ReplicatedSource:
     @property
     def _has_groups(self) -> bool:
         """Whether the session receives nothing more, because it cannot keep message groups."""
-        return self._shared is not None and self._shared.session.has_groups
+        return self._shared is not None and self._shared.has_groups
 
     async def _until(self, is_done: Callable[[], bool], within_s: float = HOLD_S) -> None:
         """Returns when the condition holds or the source has failed. Raises RequestRefused."""

@@ -7,7 +7,7 @@ import asyncio
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.rotation import ReceiverRotation
 from node.delivery.push.source import ConsumerConflict, PushReceiver
-from node.delivery.queue.session.session import ConsumeSession
+from node.delivery.queue.session.session import QueueSession
 
 
 class ConsumerRoster:
@@ -23,7 +23,7 @@ class ConsumerRoster:
         self.confirmed_version = 0
         self.left = asyncio.Event()  # set whenever a consumer leaves
         self._exclusive: PushReceiver | None = None
-        self._session: ConsumeSession | None = None
+        self._session: QueueSession | None = None
         self._reported_version: int | None = None
         self._accepted = False  # The leaders have accepted the consumers in `rotation`.
 
@@ -56,7 +56,7 @@ class ConsumerRoster:
         if self._exclusive is receiver:
             self._exclusive = None
 
-    def use_session(self, session: ConsumeSession | None) -> None:
+    def use_session(self, session: QueueSession | None) -> None:
         self._session = session
         self._reported_version = None
         self._accepted = False

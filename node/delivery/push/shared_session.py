@@ -1,4 +1,4 @@
-"""Holds the leases of all consumers of one queue on this node, in one broker session.
+"""Holds the leases of all consumers of one queue on this node, in one QueueSession.
 
 A record is *buffered* when it arrives, *delivered* when a consumer takes it, and *unsent* from its
 settlement until that goes to the leader. Its receipt is a pair of a HeldLease and its offset.
@@ -13,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from cluster.pump import Wait
+from cluster.tasks import TaskGroup
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
@@ -29,11 +31,16 @@ from node.delivery.push.source import (
     SourcedMessage,
 )
 from node.delivery.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
-from node.delivery.queue.session.session import ConsumeSession
+from node.delivery.queue.session.demand import DemandPool
+from node.delivery.queue.session.session import QueueSession, SessionCallbacks
+from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlement_plan import SettlementPlan
 from node.partition.queues.update import SettlementOutcome
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
+from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.errors_pb2 import Error
 
 BUFFER_BYTES_MAX = 4 << 20
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
@@ -41,10 +48,12 @@ _WINDOW_BYTES = 1 << 50
 # A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
 _REASON_BYTES_MAX = 1_000
+_REPEAT_DELAY_S = 0.25
+_READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
 _SUCCESSES = SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, kw_only=True)
 class SharedSession:
     """Buffers leased records until a consumer takes them, and then keeps only their number.
 
@@ -54,22 +63,44 @@ class SharedSession:
     that a caller waits for answers.
     """
 
-    session: ConsumeSession
+    node: SessionServices
+    pool: DemandPool
+    topic: Topic
+    consumer: own.OpenConsumer
     read_ahead: ReadAheadBudget
     changed: Callable[[], None]
     is_awaited: Callable[[], bool]
     settings: Callable[[], QueueSettings | None]
 
     def __post_init__(self) -> None:
-        self.session_id = ""  # This is known once the session is open.
+        self._tasks = TaskGroup("consume")
+        callbacks = SessionCallbacks(
+            deliver=self._receive,
+            status=self._note_status,
+            lost=self._finish,
+            reported=self._note_report,
+            changed=self.changed,
+        )
+        self.session = QueueSession(
+            self.node,
+            self.pool,
+            self._tasks,
+            callbacks,
+            topic=self.topic,
+            consumer=self.consumer,
+            is_shared=True,
+        )
+        self._outcome: asyncio.Future[RequestRefused | None] = asyncio.Future()
         self.buffer: deque[SourcedMessage] = deque()
         self.buffered_bytes = 0
         self.record_bytes = 0  # the recent average size of a record
         self.delivered = 0  # and not settled yet
-        self.enlisted = 0  # those of them that a transaction is settling
+        self._enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
-        self.has_new_read_failure = False  # The owner resets it.
+        self.has_groups = False  # see ConsumerState.has_groups
+        self.has_new_read_failure = False  # since the last `take_damage`
+        self._is_recalled = False  # since the last `take_recall`
         self.paused: dict[int, PartitionHoldings] = {}
         self._partitions: dict[int, PartitionHoldings] = {}
         self._window = 0
@@ -84,7 +115,29 @@ class SharedSession:
         # This has the loop time and the error of each partition, until its next delivery.
         self._read_failures: dict[int, tuple[float, RequestRefused]] = {}
 
-    def receive(self, delivery: wire.Delivery) -> Wait | None:
+    async def run(self, until_unused: Callable[[], Awaitable[None]]) -> RequestRefused | None:
+        """Closes the session after `until_unused` returns. Returns an error if it is lost first."""
+        async with self._tasks as tasks:
+            tasks.start(self._close_after(until_unused), name="close")
+            self.session.start()
+            try:
+                return await self._outcome
+            finally:
+                self.session.stop()
+                tasks.cancel()
+
+    async def _close_after(self, until_unused: Callable[[], Awaitable[None]]) -> None:
+        await until_unused()
+        await self.session.close()
+        self._finish(None)
+
+    def _finish(self, refused: RequestRefused | None) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result(refused)
+
+    # --- what the leaders send -------------------------------------------------------------------
+
+    def _receive(self, delivery: wire.Delivery) -> Wait | None:
         """Takes a lease. It blocks the leader's link while the buffer is full."""
         if self._has_ended:
             return None
@@ -111,13 +164,34 @@ class SharedSession:
         loop time. A leader repeats the error about once a second while records are requested."""
         return [why for at, why in self._read_failures.values() if at > since]
 
-    def note_error(self, status: wire.PartitionStatus) -> None:
-        why = RequestRefused.from_error(status.error)
+    def take_damage(self) -> RequestRefused | None:
+        """Returns an error if all partitions keep reporting that their next records are damaged."""
+        self.has_new_read_failure = False
+        failures = self.read_failures(asyncio.get_running_loop().time() - _READ_FAILURE_S)
+        damage = [why for why in failures if why.reason == "CORRUPT"]
+        return damage[0] if len(damage) == len(self.session.partitions) else None
+
+    def _note_status(self, partition: int, error: Error | None) -> None:
+        if error is None:
+            return
+        why = RequestRefused.from_error(error)
+        self.read_ahead.counters.count_error(why.reason)
         if why.reason in UNREADABLE_REASONS:
-            now = asyncio.get_running_loop().time()
-            self._read_failures[status.partition] = now, why
+            self._read_failures[partition] = asyncio.get_running_loop().time(), why
             self.has_new_read_failure = True
             self.changed()
+
+    def _note_report(self, state: own.ConsumerState) -> None:
+        self.has_groups |= state.has_groups
+        self._is_recalled |= state.recalls_ahead
+        self.changed()
+
+    def take_recall(self) -> bool:
+        """Returns whether a leader has recalled the records leased ahead, since the last call."""
+        was_recalled, self._is_recalled = self._is_recalled, False
+        return was_recalled
+
+    # --- what the consumers do -------------------------------------------------------------------
 
     def pop(self) -> SourcedMessage:
         """Removes the next record from the buffer, for a consumer that will settle it."""
@@ -168,6 +242,17 @@ class SharedSession:
             else:
                 holdings.watchers.append((holdings.queued, holdings.queued + count, on_lost))
 
+    @contextmanager
+    def enlisting(self, records: int) -> Iterator[None]:
+        """Counts delivered records as being settled by a transaction, while the block runs."""
+        self._enlisted += records
+        self.changed()
+        try:
+            yield
+        finally:
+            self._enlisted -= records
+            self.changed()
+
     def forget(self, receipts: Sequence[Any]) -> None:
         """Stops counting records that a transaction has settled."""
         for lease, _ in receipts:
@@ -208,16 +293,14 @@ class SharedSession:
 
         A leader frees the credit of enlisted records before their consumer has room for more.
         """
-        window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
+        window = min(max(0, self.delivered - self._enlisted) + records, LEASED_RECORDS_MAX)
         if window != self._window or window_bytes != self._window_bytes:
             reduction = self._window - window
-            if reduction > 0:
-                self._may_have_surplus = True
-                if reduction <= self.unsent:
-                    self.session.credit.leaving += reduction
+            self._may_have_surplus |= reduction > 0
+            leaving = reduction if 0 < reduction <= self.unsent else 0
             self._window = window
             self._window_bytes = window_bytes
-            self.session.credit.set_window(window, window_bytes)
+            self.session.credit.set_window(window, window_bytes, leaving=leaving)
             if records > self._requested_max:  # A new consumer needs credit to get its share.
                 self._requested_max = records
                 self.session.credit.fill()
@@ -235,10 +318,10 @@ class SharedSession:
             elif holdings.unsent and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 request = holdings.next_request()
-                answered = partial(self._settled, holdings)
-                self.session.settlements.settle_directly(
-                    holdings.partition, request, answered, may_defer=may_defer
-                )
+                request.subscription_id = self.consumer.subscription_id
+                is_ack = not (request.returned or request.given_up)
+                plan = self._plan(holdings)
+                self.session.settlements.send(plan, is_ack=is_ack, may_defer=may_defer)
                 self.unsent += len(holdings.unsent)  # those that the request has left behind
 
     def resume_quiet(self) -> None:
@@ -290,16 +373,18 @@ class SharedSession:
             holdings = self._partitions[partition] = PartitionHoldings(partition)
         return holdings
 
+    def _plan(self, holdings: PartitionHoldings) -> SettlementPlan:
+        """Returns a plan for the partition's request in flight."""
+        assert holdings.in_flight is not None
+        answered = partial(self._settled, holdings)
+        return SettlementPlan.of_request(holdings.partition, holdings.in_flight, answered)
+
     def _settled(self, holdings: PartitionHoldings, plan: SettlementPlan) -> None:
         """Takes a leader's answer, and repeats the request if its outcome is open."""
-        request = holdings.in_flight
         refused = plan.error
-        assert request is not None
         if refused is not None and (refused.error.retriable or not refused.error.outcome_known):
-            answered = partial(self._settled, holdings)
-            self.session.settlements.settle_directly(
-                holdings.partition, request, answered, is_repeat=True
-            )
+            repeated = self._plan(holdings)
+            self.session.settlements.send(repeated, is_ack=False, delay_s=_REPEAT_DELAY_S)
             return
         # A failure matters only if a caller watches for it, and the queue still exists.
         is_lost = bool(holdings.watchers) and self.settings() is not None

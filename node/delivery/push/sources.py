@@ -8,35 +8,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
-from node.base.background.timing import RETRY_S, wait_until
+from node.base.background.timing import RETRY_S
 from node.base.read_ahead import ReadAheadBudget
 from node.base.records.ingest import PRIORITY_MAX
-from node.base.rpc.call import Send
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.replicated import ReplicatedSource
 from node.delivery.push.shared_session import SharedSession
 from node.delivery.push.source import ConsumerOptions, MessageSource
 from node.delivery.push.ungrouped import MovableSource, UngroupedConsumers
-from node.delivery.queue.session.session import ConsumeSession
-from node.log.read.request import MESSAGE_BYTES_MAX
+from node.delivery.queue.session.session_services import SessionServices
+from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
-from node.v1 import wire_pb2 as wire
+from node.v1 import consume_pb2 as own
 from quorumq.v1 import messaging_pb2 as pb
-from quorumq.v1.records_pb2 import CODEC_ZSTD
 
 logger = logging.getLogger(__name__)
 
 # The consumers of a dead node cannot resume its sessions, so their messages return early.
 SESSION_TIMEOUT_MS = 10_000
-_IDLE_S = 1.0
 
 
 class SessionRole(Enum):
@@ -46,12 +42,6 @@ class SessionRole(Enum):
     UNGROUPED = auto()  # It is shared until the queue has message groups.
     PRIVATE = auto()  # It has one consumer at a time.
     TAKEOVER = auto()  # It has one of ActiveMQ's exclusive consumers; see ConsumerOptions.
-
-
-OpenShared = Callable[
-    [pb.OpenSession, Send[wire.ConsumeResponse], SessionRole],
-    AbstractAsyncContextManager[ConsumeSession],
-]
 
 
 class QueueIdentity(Protocol):
@@ -67,7 +57,7 @@ class QueueIdentity(Protocol):
     def subscription_id(self) -> str: ...
 
 
-class _Kind(NamedTuple):
+class ConsumerKind(NamedTuple):
     """Holds what the consumers of one source have in common."""
 
     subscription_id: str
@@ -81,17 +71,19 @@ class ReplicatedSources:
     """Keeps a source for each queue and kind of consumer, until it has been idle for a while.
 
     Leaders give message groups and takeovers to sessions, so such a consumer has its own source.
-    Consumers share one until a leader reports the first group of their queue.
+    Consumers share one until a leader reports the first group of their queue. `new_consumer`
+    finds the queue's topic, and describes a new session to its leaders.
     """
 
-    open_session: OpenShared
+    node: SessionServices
+    new_consumer: Callable[[pb.AckRequest, ConsumerKind], Awaitable[tuple[Topic, own.OpenConsumer]]]
     settings_of: Callable[[str], QueueSettings | None]
     wall_ms: Callable[[], int]
     tasks: TaskGroup
     read_ahead: ReadAheadBudget
 
     def __post_init__(self) -> None:
-        self._sources: dict[str, dict[_Kind, list[ReplicatedSource]]] = {}  # by subscription
+        self._sources: dict[str, dict[ConsumerKind, list[ReplicatedSource]]] = {}  # by subscription
         self._ungrouped: dict[ReplicatedSource, UngroupedConsumers] = {}
         self._grouped: set[str] = set()  # subscriptions with sources and message groups
 
@@ -115,7 +107,7 @@ class ReplicatedSources:
         if settings is not None and not settings.ranks_consumers:
             priority = 0
         selector = options.selector if options else ""
-        kind = _Kind(queue.subscription_id, priority, selector, SessionRole.SHARED)
+        kind = ConsumerKind(queue.subscription_id, priority, selector, SessionRole.SHARED)
         find = partial(self._find, queue, count_ready)
         if options is not None and options.takes_over:
             return find(kind._replace(role=SessionRole.TAKEOVER))
@@ -134,7 +126,7 @@ class ReplicatedSources:
         return shared if options is None else MovableSource(consumers)
 
     def _find(
-        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: _Kind
+        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], kind: ConsumerKind
     ) -> ReplicatedSource:
         """Returns a source of this kind that can take another consumer, or else a new one."""
         subscription_id = queue.subscription_id
@@ -151,7 +143,7 @@ class ReplicatedSources:
         self,
         queue: QueueIdentity,
         count_ready: Callable[[], Awaitable[int]],
-        kind: _Kind,
+        kind: ConsumerKind,
         *,
         is_private: bool,
     ) -> ReplicatedSource:
@@ -166,19 +158,7 @@ class ReplicatedSources:
         source = ReplicatedSource(
             names, settings, count_ready, self.wall_ms, kind.priority, is_private
         )
-        request = pb.OpenSession(
-            topic=queue.topic,
-            topic_id=queue.topic_id,
-            subscription=queue.subscription,
-            subscription_id=subscription_id,
-            session_timeout_ms=SESSION_TIMEOUT_MS,
-            max_message_bytes=MESSAGE_BYTES_MAX,
-            lease_ms=0,
-            accept_codecs=[CODEC_ZSTD],
-            priority=kind.priority,
-            selector=kind.selector,
-        )
-        self.tasks.start(self._run(source, request, kind), name=f"shared session {subscription_id}")
+        self.tasks.start(self._run(source, kind), name=f"shared session {subscription_id}")
         self._sources.setdefault(subscription_id, {}).setdefault(kind, []).append(source)
         return source
 
@@ -187,12 +167,12 @@ class ReplicatedSources:
         for source in [one for sources in kinds for one in sources]:
             await source.quiesce()
 
-    async def _run(self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind) -> None:
+    async def _run(self, source: ReplicatedSource, kind: ConsumerKind) -> None:
         """Opens one session after another for the source, until it is idle or has failed."""
         why = RequestRefused("NODE_DRAINING", "the node is shutting down")
         try:
             while source.failure is None:
-                if (refused := await self._run_session(source, request, kind)) is not None:
+                if (refused := await self._run_session(source, kind)) is not None:
                     why = refused
                     break
                 await asyncio.sleep(RETRY_S)
@@ -202,58 +182,46 @@ class ReplicatedSources:
             self._retire(source, kind, why)
 
     async def _run_session(
-        self, source: ReplicatedSource, request: pb.OpenSession, kind: _Kind
+        self, source: ReplicatedSource, kind: ConsumerKind
     ) -> RequestRefused | None:
         """Runs one session to its end. Returns an error if no other can be opened."""
-        shared: SharedSession | None = None
-
-        async def receive(event: wire.ConsumeResponse) -> None:
-            assert shared is not None
-            if event.HasField("opened"):
-                shared.session_id = event.opened.session_id
-                source.use_session(shared)
-            elif source.failure is None and event.status.HasField("error"):
-                shared.note_error(event.status)
-
         try:
-            async with self.open_session(request, receive, kind.role) as session:
-                shared = SharedSession(
-                    session, self.read_ahead, source.changed, source.has_waiters, source.settings
-                )
-                session.on_change = source.changed
-                session.deliver = shared.receive
-                try:
-                    await session.run(self._close_when_idle(source, kind))
-                finally:
-                    source.use_session(None)
+            topic, consumer = await self.new_consumer(source.names, kind)
         except RequestRefused as refused:
-            if shared is None:  # The session was never opened.
-                return None if refused.error.retriable else refused
-            logger.info("the shared session of %s has ended: %s", request.topic, refused)
-            if refused.reason == "READ_ONLY":
-                return refused
-            if self.settings_of(kind.subscription_id) is not None:
-                # Other partitions would keep its records and its consumers until the timeout.
-                with suppress(RequestRefused):
-                    await shared.session.close_everywhere()
-            if refused.reason == "QUOTA" and kind.selector and not source.roster.rotation:
-                return refused  # The consumers that wait to join learn why they cannot.
+            return None if refused.error.retriable else refused
+        with self.node.pools.join(topic, kind.subscription_id, range(topic.partitions)) as pool:
+            shared = SharedSession(
+                node=self.node,
+                pool=pool,
+                topic=topic,
+                consumer=consumer,
+                read_ahead=self.read_ahead,
+                changed=source.changed,
+                is_awaited=source.has_waiters,
+                settings=source.settings,
+            )
+            source.use_session(shared)
+            try:
+                lost = await shared.run(partial(self._retire_when_unused, source, kind))
+            finally:
+                source.use_session(None)
+        if lost is None:
+            return None
+        logger.info("the shared session of %s has ended: %s", source.names.topic, lost)
+        if lost.reason == "READ_ONLY":
+            return lost
+        if self.settings_of(kind.subscription_id) is not None:
+            # Other partitions would keep its records and its consumers until the timeout.
+            await shared.session.close_everywhere()
+        if lost.reason == "QUOTA" and kind.selector and not source.roster.rotation:
+            return lost  # The consumers that wait to join learn why they cannot.
         return None
 
-    async def _close_when_idle(
-        self, source: ReplicatedSource, kind: _Kind
-    ) -> AsyncIterator[pb.ConsumeRequest]:
-        """Yields the session's only request: a close after one idle interval."""
-        uses_before_wait = -1
-        while not (source.is_idle and source.uses == uses_before_wait):
-            await wait_until(lambda: not source.roster.count, source.roster.left)
-            uses_before_wait = source.uses
-            await asyncio.sleep(_IDLE_S)
-        closed = RequestRefused("SESSION_EXPIRED", "the session is closed")
-        self._retire(source, kind, closed)
-        yield pb.ConsumeRequest(close=pb.CloseSession())
+    async def _retire_when_unused(self, source: ReplicatedSource, kind: ConsumerKind) -> None:
+        await source.until_unused()
+        self._retire(source, kind, RequestRefused("SESSION_EXPIRED", "the session is closed"))
 
-    def _retire(self, source: ReplicatedSource, kind: _Kind, why: RequestRefused) -> None:
+    def _retire(self, source: ReplicatedSource, kind: ConsumerKind, why: RequestRefused) -> None:
         if source.failure is None:
             by_kind = self._sources[kind.subscription_id]
             by_kind[kind].remove(source)

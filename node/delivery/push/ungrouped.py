@@ -47,7 +47,7 @@ class UngroupedConsumers:
     def __post_init__(self) -> None:
         self.members: dict[MovableSource, None] = {}  # the consumers that still use `shared`
         self._moving = KeyedTasks(self.tasks, "move consumers")
-        self.shared.on_groups = self._groups_appeared
+        self.shared.watch_groups(self._groups_appeared)
 
     def _groups_appeared(self) -> None:
         self.on_groups()

@@ -121,12 +121,10 @@ class StreamSession(ConsumerSession):
 
     async def _follow_added_partitions(self) -> None:
         async for topic, added in self._router.growths(self._topic):
-            self._topic = topic
+            self._topic_grew(topic, added, self._feed)
             self._member.topic = topic
             self._member.invalidate_heartbeat_keys()
             self._feed.request = self._feed.request._replace(topic=topic)
-            if self._is_all_paused:
-                self._feed.pause(added, is_paused=True)
 
     def _heartbeat_keys(self) -> TimeoutKeys | None:
         """Returns the timeouts that the node's heartbeats renew for this session. After None, they

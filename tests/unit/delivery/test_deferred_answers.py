@@ -13,9 +13,9 @@ from tests.simulation.loop import run_simulation
 
 
 class Answers(DeferredAnswers):
-    def __init__(self) -> None:
+    def __init__(self, **options) -> None:
         self.sent: list[int] = []
-        super().__init__(lambda settled: self.sent.append(settled.settle_id))
+        super().__init__(lambda settled: self.sent.append(settled.settle_id), **options)
 
     def next_job(self, *, overlaps: bool = True) -> None:
         self.acknowledged(has_unanswered=overlaps)
@@ -26,9 +26,9 @@ class Answers(DeferredAnswers):
             self.add(pb.Settled(settle_id=settle_id))
 
 
-def play(scenario: Callable[[Answers], Awaitable[None]]) -> None:
+def play(scenario: Callable[[Answers], Awaitable[None]], **options) -> None:
     async def main(_random) -> None:
-        await scenario(Answers())
+        await scenario(Answers(**options))
 
     run_simulation(main, seed=1)
 
@@ -49,14 +49,13 @@ def test_each_delivery_carries_one_answer_and_a_large_group_leaves_at_once() -> 
 
 def test_one_delivery_carries_all_answers_if_the_consumer_accepts_that() -> None:
     async def scenario(answers: Answers) -> None:
-        answers.shares_delivery = True
         answers.next_job()
         answers.answer(*range(10))
         assert answers.sent == []
         answers.next_job()
         assert answers.sent == list(range(10))
 
-    play(scenario)
+    play(scenario, shares_delivery=True)
 
 
 def test_a_consumer_that_awaits_each_answer_or_has_no_job_is_answered_at_once() -> None:

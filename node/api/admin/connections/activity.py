@@ -18,7 +18,7 @@ from node.v1 import wire_pb2 as wire
 
 if TYPE_CHECKING:  # Commands import RequestContext, and must not load the broker for it.
     from node.delivery.consumer_stream import SessionRequest
-    from node.delivery.queue.session.session import ConsumeSession
+    from node.delivery.queue.session.consume_session import ConsumeSession
 
 # A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
 REMEMBERED_MAX = 100

@@ -87,7 +87,9 @@ class CreditAllocator:
             self._update_partitions()
         self.rebalance(freed=(partition, settled) if settled > 0 else None)
 
-    def set_window(self, records: int, size: int = 0) -> None:
+    def set_window(self, records: int, size: int = 0, *, leaving: int = 0) -> None:
+        """Changes the window. `leaving` is the part of a reduction that settlements will cover."""
+        self.leaving += leaving
         self.window.records = records
         self.window.size = size or self.window.size
         self.rebalance()
@@ -101,6 +103,7 @@ class CreditAllocator:
 
     def add_partitions(self, partitions: Iterable[int]) -> None:
         self._spreading_order += partitions
+        self.rebalance()
 
     def leader_lost(self, partition: int) -> None:
         self.window.leader_lost(partition)

@@ -51,6 +51,10 @@ class SessionHeartbeats:
         if silent_s > silent_s_max:
             self._forward()
 
+    def invalidate_keys(self) -> None:
+        """Makes the node's next heartbeat ask again which timeouts it renews for this session."""
+        self.liveness.keys = None
+
     def _find_keys(self) -> TimeoutKeys | None:
         """Returns each partition's leader with the key of the session's timeout there, or None
         unless all partitions are linked."""

@@ -1,9 +1,12 @@
-"""Connects a queue consumer's stream to the leaders of its partitions. Runs on the serving node.
+"""Connects a queue session to the leaders of its partitions. Runs on the serving node.
 
-    consumer ◄──► ConsumeSession ──credit, acks───► LeaderLink of each node that leads partitions
-                       │     ▲
-                       │     └── deliveries, states
-                       └── other settlements: separate calls to the leader (settlement_sender.py)
+    owner ◄──► QueueSession ──credit, acks───► LeaderLink of each node that leads partitions
+                    │     ▲
+                    │     └── deliveries, states
+                    └── other settlements: separate calls to the leader (settlement_sender.py)
+
+The owner serves either one Consume stream (consume_session.py), or the consumers of protocol
+adapters on this node (push/shared_session.py).
 
 A partition without a link waits for a leader, and attaches there with the last lease that it
 received. A leader change is therefore invisible to the consumer, and repeats no delivery.
@@ -12,21 +15,17 @@ received. A leader change is therefore invisible to the consumer, and repeats no
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from typing import NamedTuple
 
 from cluster.api import Leadership
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import RequestRefused, bad_request
-from node.delivery.consumer_stream import (
-    WINDOW_BYTES,
-    ConsumerSession,
-    ConsumerStream,
-    SessionRequest,
-)
+from node.base.rpc.errors import RequestRefused
+from node.delivery.consumer_stream import WINDOW_BYTES
 from node.delivery.queue.session.credit import CreditAllocator
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.heartbeats import SessionHeartbeats
@@ -35,9 +34,10 @@ from node.delivery.queue.session.served_partition import ServedPartition
 from node.delivery.queue.session.session_services import SessionServices
 from node.delivery.queue.session.settlement_sender import SettlementSender
 from node.delivery.queue.session.window import CreditWindow
+from node.store.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
-from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.errors_pb2 import Error
 
 _SILENT_RETRIES_MAX = 25
 _RETRY_S = 0.02
@@ -56,101 +56,121 @@ _FINAL_REASONS = (
 
 
 class _Phase(Enum):
-    """A session only moves down this list. It skips CLOSING if its stream breaks."""
+    """A session only moves down this list. It skips CLOSING unless its owner closes it."""
 
     RUNNING = auto()
     CLOSING = auto()  # It waits for its settlements, but attaches nothing and sends no credit.
     ENDED = auto()  # Its tasks and links are cancelled.
 
 
-class ConsumeSession(ConsumerSession):
-    """The session of one consumer of a queue subscription.
+def _ignore(*_arguments: object) -> None:
+    """Stands in for a callback that the owner does not need."""
+
+
+class SessionCallbacks(NamedTuple):
+    """Holds the functions through which a session reports to its owner."""
+
+    deliver: Callable[[wire.Delivery], Wait | None]  # A returned wait blocks the leader's link.
+    status: Callable[[int, Error | None], None]  # A partition has an error, or has recovered.
+    lost: Callable[[RequestRefused], None]  # The session cannot go on, and must be stopped.
+    skipped: Callable[[wire.RecordSkipped], None] = _ignore
+    reported: Callable[[own.ConsumerState], None] = _ignore
+    changed: Callable[[], None] = _ignore  # A leader has answered a presence, or has been lost.
+    grown: Callable[[Topic, range], None] = _ignore  # The topic has these new partitions.
+
+
+class QueueSession:
+    """Attaches a session to its partitions, and holds its links and its credit.
 
     A partition is *attached* while its `leadership` is set, and `_links` then has a link to that
     node. While the session runs, every other partition has a task that attaches it.
 
-    The consumers of protocol adapters on one node share a session. Only such a session has a
-    `presence`, which tells the leaders how many consumers it stands for.
+    Without `named_partitions` it has all, including those that are added later. A session that
+    already exists at the leaders `resumes_after` the last lease id received from each partition.
+    One that `is_shared` tells them in a *presence* how many consumers it stands for.
     """
 
     def __init__(
         self,
-        request: SessionRequest,
-        stream: ConsumerStream,
         node: SessionServices,
         pool: DemandPool,
-        presence: own.Presence | None,
+        tasks: TaskGroup,
+        callbacks: SessionCallbacks,
+        *,
+        topic: Topic,
+        consumer: own.OpenConsumer,
+        named_partitions: Sequence[int] = (),
+        window_records: int = 0,
+        window_bytes: int = WINDOW_BYTES,
+        resumes_after: Mapping[int, int] | None = None,
+        is_shared: bool = False,
     ) -> None:
-        super().__init__(request, stream, node.router)
-        opened = request.opened
-        consumer = request.consumer
-        partitions = request.partitions
         self._node = node
-        stream.answers.shares_delivery = opened.accept_more_attached
-        is_new = not opened.HasField("session_id")
-        self._window = CreditWindow(
-            opened.window_records,
-            opened.window_bytes or WINDOW_BYTES,
-            send=lambda allow: self._link_of(allow.partition).send(allow=allow),
-            may_hold=() if is_new else partitions,
-        )
-        self.credit = CreditAllocator(
-            self._window, pool, consumer, partitions, announce=self._announce_spare_credit
-        )
-        arrived = () if is_new else opened.last_lease_ids
-        self._last_lease_ids = {last.partition: last.lease_id for last in arrived}
+        self._router = node.router
+        self._tasks = tasks
+        self._callbacks = callbacks
+        self._topic = topic
+        self._consumer = consumer
+        self._follows_growth = not named_partitions
+        self._last_lease_ids = resumes_after or {}
+        self._presence = own.Presence() if is_shared else None
+        self._phase = _Phase.RUNNING
+        partitions = named_partitions or range(topic.partitions)
         self._partitions = {partition: self._new_partition(partition) for partition in partitions}
         self._links: dict[int, NodeLink] = {}  # by node id
         self._answered = asyncio.Event()  # A leader has answered a settlement or an attachment.
+        self.window = CreditWindow(
+            window_records,
+            window_bytes,
+            send=lambda allow: self._link_of(allow.partition).send(allow=allow),
+            may_hold=() if resumes_after is None else partitions,
+        )
+        self.credit = CreditAllocator(
+            self.window, pool, consumer, partitions, announce=self._announce_spare_credit
+        )
         self.settlements = SettlementSender(
-            topic=request.topic,
-            subscription_id=consumer.subscription_id,
+            topic=lambda: self._topic,
             node=node,
-            stream=stream,
-            tasks=self._tasks,
-            window=self._window,
+            tasks=tasks,
             credit=self.credit,
             links=self._links,
             link_of=self._link_of,
             answered=self._answered,
         )
-        self._heartbeats = SessionHeartbeats(
-            node.router,
-            node.settling,
-            consumer,
-            self._partitions,
-            self._links,
-            is_shared=presence is not None,
+        self.heartbeats = SessionHeartbeats(
+            node.router, node.settling, consumer, self._partitions, self._links, is_shared
         )
-        self._phase = _Phase.RUNNING
-        self._presence = presence
-        self.has_groups = False  # see ConsumerState.has_groups
-        self.is_recalled = False  # see ConsumerState.recalls_ahead; the owner resets it
-        # This is called when a leader has reported on the session, or has been lost.
-        self.on_change: Callable[[], None] = lambda: None
-        # The owner of a shared session takes the deliveries itself.
-        self.deliver: Callable[[wire.Delivery], Wait | None] = stream.send_delivery
 
-    def _start(self, tasks: TaskGroup, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        tasks.start(self._read_requests(requests), name="read")
-        self._node.heartbeats.add(self._heartbeats.liveness)
+    def start(self) -> None:
+        self._node.heartbeats.add(self.heartbeats.liveness)
         for served in self._partitions.values():
             self._start_attaching(served)
-        tasks.start(self._start_credit(), name="start")
-        tasks.start(self._follow_growth(), name="growth")
+        self._tasks.start(self._start_credit(), name="start")
+        self._tasks.start(self._follow_growth(), name="growth")
 
-    def _stop(self) -> None:
+    def stop(self) -> None:
+        """Ends the session on this node only. The owner must then cancel the tasks."""
         self._phase = _Phase.ENDED
         self.settlements.stop()
-        self._node.heartbeats.remove(self._heartbeats.liveness)
+        self._node.heartbeats.remove(self.heartbeats.liveness)
         self.credit.stop()
-        super()._stop()
 
-    @property
-    def window_records(self) -> int:
-        return self._window.records
+    async def close(self) -> None:
+        """Releases the records at once. A partition without a leader does so at the timeout."""
+        self._phase = _Phase.CLOSING
+        self.credit.stop()
+        self.settlements.flush_acks()
+        # Earlier settlements must take effect first. A session that is still being opened would
+        # survive the close, and withhold records from other consumers.
+        settles = self.settlements.unanswered
+        await wait_until(lambda: not settles and self._is_attached(), self._answered, _CLOSE_S_MAX)
+        await self.close_everywhere()
 
-    # --- shared sessions, whose owner in this process calls these instead of sending requests ----
+    async def close_everywhere(self) -> None:
+        """Ends the session in all partitions that have a leader, even after `stop`."""
+        await self._node.settling.close_session(
+            self._topic, self.partitions, self._consumer, _CLOSE_S_MAX
+        )
 
     @property
     def partitions(self) -> list[int]:
@@ -158,10 +178,12 @@ class ConsumeSession(ConsumerSession):
 
     def is_quiet(self, partition: int, *, held: int) -> bool:
         """Returns whether the leader has no credit, and has leased no more than `held` records."""
-        credit = self._window.credits.get(partition)
+        credit = self.window.credits.get(partition)
         if credit is None or credit.is_recalling or credit.unused_records:
             return False
         return credit.state.held_records <= held
+
+    # --- the presence of a shared session --------------------------------------------------------
 
     def report_presence(self, consumers: int, *, is_exclusive: bool) -> None:
         """Reports to the current and future leaders how many consumers share the session."""
@@ -193,60 +215,6 @@ class ConsumeSession(ConsumerSession):
         presence.MergeFrom(self._presence)
         return presence
 
-    # --- the consumer ----------------------------------------------------------------------------
-
-    async def _read_requests(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        try:
-            async for request in requests:
-                self._heartbeats.note_request()
-                if await self._handle_request(request):
-                    break
-        except RequestRefused as refused:
-            self._stream.refuse(refused)
-        await self.settlements.until_all_answered()
-        self._stream.end()
-
-    async def _handle_request(self, request: pb.ConsumeRequest) -> bool:
-        """Handles a request, and returns whether it has closed the session."""
-        match request.WhichOneof("command"):
-            case "settle":
-                if not self.settlements.try_single_ack(request.settle):
-                    await self.settlements.settle(request.settle)
-                await self._stream.until_responses_drain()
-            case "commit":
-                text = "a subscription of kind QUEUE has no positions: settle its records"
-                result = pb.CommitResult(
-                    partition=request.commit.partition, error=bad_request("commit", text).error
-                )
-                self._stream.send(committed=pb.Committed(result=result))
-                await self._stream.until_responses_drain()
-            case "heartbeat":
-                self.settlements.flush_acks()
-            case "close":
-                await self._close()
-                return True
-            case _:
-                self._control_flow(request, self.credit)
-        return False
-
-    async def _close(self) -> None:
-        """Releases the records at once. A partition without a leader does so at the timeout."""
-        self._stream.close()
-        self._phase = _Phase.CLOSING
-        self.credit.stop()
-        self.settlements.flush_acks()
-        # Earlier settlements must take effect first. A session that is still being opened would
-        # survive the close, and withhold records from other consumers.
-        settles = self.settlements.unanswered
-        await wait_until(lambda: not settles and self._is_attached(), self._answered, _CLOSE_S_MAX)
-        await self.close_everywhere()
-
-    async def close_everywhere(self) -> None:
-        """Ends the session in all partitions that have a leader, even after `run` has failed."""
-        await self._node.settling.close_session(
-            self._topic, list(self._partitions), self._consumer, _CLOSE_S_MAX
-        )
-
     # --- the leaders -----------------------------------------------------------------------------
 
     def _is_attached(self) -> bool:
@@ -259,15 +227,13 @@ class ConsumeSession(ConsumerSession):
             self.credit.start()
 
     async def _follow_growth(self) -> None:
-        """Attaches the partitions that are added to the topic, unless the consumer named its
-        own."""
+        """Attaches the partitions that are added to the topic, unless the session names its own."""
         async for topic, added in self._router.growths(self._topic):
             self._topic = topic
-            self.settlements.topic = topic
-            if self._opened.partitions or self._phase is not _Phase.RUNNING:
+            self._callbacks.grown(topic, added)
+            if not self._follows_growth or self._phase is not _Phase.RUNNING:
                 continue
             self.credit.add_partitions(added)
-            self.credit.pause(added, self._is_all_paused)
             for partition in added:
                 served = self._new_partition(partition)
                 self._partitions[partition] = served
@@ -278,7 +244,7 @@ class ConsumeSession(ConsumerSession):
         return ServedPartition(partition, self._topic.group_ids[partition], lease_id)
 
     def _start_attaching(self, served: ServedPartition, delay_s: float = 0) -> None:
-        self._heartbeats.liveness.keys = None
+        self.heartbeats.invalidate_keys()
         self._tasks.start(self._attach(served, delay_s), name=f"attach {served.partition}")
 
     async def _attach(self, served: ServedPartition, delay_s: float) -> None:
@@ -303,7 +269,7 @@ class ConsumeSession(ConsumerSession):
         self._link_to_node(leadership[0]).send(attach=attach)
 
     async def _wait_for_leader(self, served: ServedPartition) -> Leadership | None:
-        """Returns the partition's leader, or ends the stream if the topic has been deleted."""
+        """Returns the partition's leader, or ends the session if the topic has been deleted."""
         loop = asyncio.get_running_loop()
         lost_at = loop.time()
         while True:
@@ -311,11 +277,11 @@ class ConsumeSession(ConsumerSession):
                 return await self._router.hold(served.group_id, Deadline(_LOST_S_MAX))
             except RequestRefused as refused:
                 if refused.reason == "TOPIC_NOT_FOUND":
-                    self._stream.refuse(refused)
+                    self._lose(refused)
                     return None
                 self._report_error(served, refused)
             if loop.time() - lost_at >= _LOST_S_MAX:
-                self._window.forget(served.partition)
+                self.window.forget(served.partition)
                 self.credit.rebalance()
 
     def _link_to_node(self, node_id: int) -> NodeLink:
@@ -344,7 +310,7 @@ class ConsumeSession(ConsumerSession):
         self.credit.leader_lost(served.partition)
         self.settlements.leader_lost(served.partition)
         self._start_attaching(served, _ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
-        self.on_change()
+        self._callbacks.changed()
 
     def _handle_response(self, link: NodeLink, response: own.ConsumeLinkResponse) -> Wait | None:
         kind = response.WhichOneof("response")
@@ -360,30 +326,28 @@ class ConsumeSession(ConsumerSession):
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
-                return self.deliver(event)
+                return self._callbacks.deliver(event)
             case "state":
                 if served.is_error_reported:
                     served.is_error_reported = False
-                    self._stream.send_status(served.partition)
-                self.has_groups |= event.has_groups
-                self.is_recalled |= event.recalls_ahead
+                    self._callbacks.status(served.partition, None)
                 self.credit.update(event)
-                self.on_change()
+                self._callbacks.reported(event)
             case "presence_result":
                 served.presence = event
-                self.on_change()
+                self._callbacks.changed()
             case "ack_result":
                 self.settlements.link_answered(event.partition, event.number, event.outcomes)
             case "record_skipped":
-                self._stream.send(record_skipped=event)
+                self._callbacks.skipped(event)
             case "detached":
                 self._detached(served, RequestRefused.from_error(event.error))
         return None
 
     def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
-        """Ends the stream or attaches again, depending on why a leader has dropped the consumer."""
+        """Ends the session or attaches again, depending on why a leader has dropped it."""
         if refused.reason in _FINAL_REASONS:
-            self._stream.refuse(refused)
+            self._lose(refused)
             return
         if refused.reason == "NOT_LEADER" and served.leadership is not None:
             self._router.lost(served.group_id, served.leadership)
@@ -404,4 +368,8 @@ class ConsumeSession(ConsumerSession):
 
     def _report_error(self, served: ServedPartition, refused: RequestRefused) -> None:
         served.is_error_reported = True
-        self._stream.send_status(served.partition, refused.error)
+        self._callbacks.status(served.partition, refused.error)
+
+    def _lose(self, refused: RequestRefused) -> None:
+        if self._phase is _Phase.RUNNING:  # A close makes the leaders drop the session too.
+            self._callbacks.lost(refused)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from node.delivery.liveness.heartbeats import NodeHeartbeats
 from node.delivery.queue.session.node_link import LinkStream
 from node.delivery.queue.session.settlements import SettlementForwarder
+from node.delivery.queue.session.supply_feed import DemandPools
 from node.store.metadata.partition_router import PartitionRouter
 
 
@@ -20,3 +21,4 @@ class SessionServices(NamedTuple):
     open_link: Callable[[int], LinkStream]  # takes a node id
     draining: asyncio.Event  # It is set when the node begins to stop.
     heartbeats: NodeHeartbeats
+    pools: DemandPools

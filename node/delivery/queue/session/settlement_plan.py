@@ -75,13 +75,14 @@ class _Round:
 class SettlementPlan:
     """Holds the results of a request, and the rounds that each partition has yet to answer.
 
-    A request that this node has built itself needs neither validation nor results. Its plan ends
-    with a call of `answered`, which finds the leader's `outcomes` or an `error` in it.
+    A session's plan ends with a call of `answered`. A request that this node has built itself needs
+    neither validation nor results, so its plan only keeps the leader's `outcomes` or an `error`.
     """
 
     results: list[pb.SettlementResult]
     rounds: dict[int, list[_Round]]
-    answered: Callable[[SettlementPlan], None] | None = None
+    answered: Callable[[SettlementPlan], None] = lambda _plan: None
+    settlements: Sequence[pb.Settlement] = ()  # as the client has sent them
     outcomes: bytes = b""
     error: RequestRefused | None = None
 
@@ -102,7 +103,7 @@ class SettlementPlan:
         current = self.rounds[partition].pop(0)
         if not self.rounds[partition]:
             del self.rounds[partition]
-        if self.answered is not None:
+        if not self.results:
             self.outcomes = outcomes
             return
         for index, outcome in zip(current.result_indexes(), outcomes, strict=True):
@@ -124,6 +125,21 @@ def plan_settlements(
 ) -> SettlementPlan:
     """Validates settlements and groups them by partition. Raises RequestRefused."""
     return completed(plan_in_steps(router, topic, subscription_id, settlements))
+
+
+def plan_settle(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription_id: str,
+    settle: pb.Settle,
+    answer: Callable[[pb.Settled], None],
+) -> SettlementPlan:
+    """Plans a request of a Consume stream, whose results go to `answer`. Raises RequestRefused."""
+    plan = plan_settlements(router, topic, subscription_id, settle.settlements)
+    plan.answered = lambda done: answer(
+        pb.Settled(settle_id=settle.settle_id, results=done.results)
+    )
+    return plan
 
 
 def plan_single_ack(
@@ -158,7 +174,7 @@ def plan_single_ack(
         answer(settled)
 
     request = own.SettleRequest(subscription_id=subscription_id, settled=(lease_id, offset, 1))
-    return SettlementPlan.of_request(partition, request, answered)
+    return SettlementPlan([], {partition: [_Round(request)]}, answered, settlements)
 
 
 def plan_in_steps(
@@ -197,7 +213,7 @@ def plan_in_steps(
             if len(results) - yielded >= _RESULTS_PER_STEP:
                 yield _RESULT_US * (len(results) - yielded)
                 yielded = len(results)
-    return SettlementPlan(results, by_partition)
+    return SettlementPlan(results, by_partition, settlements=settlements)
 
 
 def _add_to_round(
