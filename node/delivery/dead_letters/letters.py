@@ -172,7 +172,7 @@ async def store_once(
         if gate(local, append):
             break
         await asyncio.sleep(_GATE_RETRY_S)
-    append.grants = local.store.grants(append)
+    append.grants = local.store.granters.grants(append)
     try:
         reply = await propose(local, append)
     except RequestRefused as refused:

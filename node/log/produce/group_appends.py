@@ -265,7 +265,7 @@ class GroupAppender:
         if local.group.is_flooded or not self._node.has_room(local, append):
             return None
         if local.store.granters:
-            append.grants = local.store.grants(append)
+            append.grants = local.store.granters.grants(append)
         return InstanceCommand(local.topic, append, codec.encode_append(append, omits_batch=True))
 
     def _count(self, copies: list[_Copy], replies: list[_Reply], begun_at: float) -> None:

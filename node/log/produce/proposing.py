@@ -135,7 +135,7 @@ def _propose_validated(
         # A full queue still confirms duplicates, so each dedup id needs its own answer.
         index_ranges = list(dedup_ranges(append.dedup_ids))
         return BatchParts(index_ranges, completed(divide(batch.batch, index_ranges)))
-    append.grants = store.grants(append) if store.granters else ()
+    append.grants = store.granters.grants(append) if store.granters else ()
     try:
         return local.group.propose(codec.encode_append(append), append, expected_term=term)
     except ReadOnly as error:

@@ -27,7 +27,6 @@ from cluster.interfaces import (
     CorruptRow,
     EngineSnapshot,
     Entry,
-    EntryKind,
     FrozenState,
     StorageError,
     WriteBatch,
@@ -51,7 +50,6 @@ from node.store.replica.retained_entries import REFERENCED_BYTES_MIN, Reference
 from node.store.replica.shared_entries import ADDRESS, FOR_INSTANCE
 from node.store.replica.store import PartitionStore
 from node.store.storage import keys
-from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceHead
 
@@ -89,19 +87,6 @@ def unswept_name(number: int) -> bytes:
     return UNSWEPT + number.to_bytes(8)
 
 
-class _NoEntries(FinishedEntries):
-    """Tracks nothing, because the shared group and not the instance deletes log entries."""
-
-    def add(self, index: int, size: int) -> None:
-        pass
-
-    def trimmed(self, first: int, last: int, size: int) -> None:
-        pass
-
-
-_NO_ENTRIES = _NoEntries()
-
-
 class InstanceStore(PartitionStore):
     """A PartitionStore whose log entries are the commands of one instance, numbered from 1.
 
@@ -111,14 +96,13 @@ class InstanceStore(PartitionStore):
     """
 
     index: InstanceIndex
-    # A follower's id may already belong to the moved topic's new replica.
-    _needs_attention_as_follower = False
+    _has_own_log = False
 
     def __init__(self, number: int, head: InstanceHead, pages: Pages, **arguments: Any) -> None:
         self.saved = _saved_segments(head)
         read = partial(_paged_segment, number, pages.get)
         machine = PartialMachine(head.applied_index, self.saved, read)
-        super().__init__(is_only_partition=True, finished=_NO_ENTRIES, machine=machine, **arguments)
+        super().__init__(is_only_partition=True, machine=machine, **arguments)
         self.number = number
         self.was_read = head.applied_index > 0  # It was loaded from disk, and is not new.
         self.recoveries = head.recoveries  # the group's forced recoveries that it has applied
@@ -170,16 +154,15 @@ class InstanceStore(PartitionStore):
         """Applies a command of the group's entry as the instance's next entry, and returns the
         reply. `data` is what to store for its batch: the command, or a reference to the log."""
         machine = self.machine
-        own_entry = Entry(machine.applied_index + 1, entry.term, EntryKind.COMMAND, b"", 0, command)
+        index = machine.applied_index + 1
         if self.leader_term and type(command) is Append:
-            self._remember_append(own_entry.index, entry, data)
+            self._remember_append(index, entry, data)
         if machine.is_partial and type(command) not in _PARTIAL_COMMANDS:
             self.complete()
         first_offset_before = machine.first_offset
         bytes_before = machine.stored_bytes_ever
-        self.index.command = data  # The index stores it with the row that `apply` may write.
-        reply = self.apply((own_entry,), batch)[0]
-        self.index.command = b""
+        reply, _ = self._apply_command(index, entry.term, command, batch, data)
+        self._announce()
         if machine.is_partial and machine.stored_bytes_ever > bytes_before:
             self._estimated_bytes += BATCH_OVERHEAD_BYTES
             if type(data) is not Reference:

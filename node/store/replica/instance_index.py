@@ -59,11 +59,8 @@ class InstanceIndex(RecordIndex):
         is_new: bool = False,
     ) -> None:
         super().__init__(reader, 0, prefix=prefix + b"r")
-        # What the next `put` stores beside its row. The caller sets it beforehand.
-        self.command: bytes | memoryview | Reference = b""
-        # The base offsets of the rows in the current write batch, which scans do not see yet. The
-        # shared store clears the list for the next write batch.
-        self.unwritten: list[int] = []
+        # The base offsets of the rows in the current write batch, which scans do not see yet.
+        self._unwritten: list[int] = []
         self._command_prefix = prefix + b"e"
         self._reference_prefix = prefix + keys.REFERENCE
         self._number = int.from_bytes(prefix[-8:])  # the topic's number
@@ -71,18 +68,22 @@ class InstanceIndex(RecordIndex):
         self._retained = retained
         self._is_floor_checked = is_new
 
-    def put(self, batch: WriteBatch, row: RecordRow) -> None:
+    def put(self, batch: WriteBatch, row: RecordRow, command: object = None) -> None:
+        """Adds a row with its encoded command or a Reference. None keeps the stored one."""
         super().put(batch, row)
-        command = self.command
         if isinstance(command, Reference):
             assert self._retained is not None
             batch.put(self._reference_key(row.base_offset), seal(command.encode()))
             self._retained.referrers.append(
                 Referrer(self._number, row.base_offset, command.command_index)
             )
-        else:
+        elif isinstance(command, bytes | memoryview):
             batch.put(self._command_key(row.base_offset), seal(command))
-        self.unwritten.append(row.base_offset)
+        self._unwritten.append(row.base_offset)
+
+    def end_batch(self) -> None:
+        """Notes that later changes belong to another write batch."""
+        self._unwritten = []
 
     def replace_command(self, batch: WriteBatch, row: RecordRow, data: bytes | memoryview) -> None:
         batch.put(self._command_key(row.base_offset), seal(data))
@@ -163,7 +164,7 @@ class InstanceIndex(RecordIndex):
     def _delete_references(self, batch: WriteBatch, first: int, end: int) -> None:
         """Deletes the references in an offset range, and releases the entries they point to."""
         bounds = self._reference_key(first), self._reference_key(end)
-        for offset in self.unwritten:  # These need no release: new entries are always checked.
+        for offset in self._unwritten:  # These need no release: new entries are always checked.
             if first <= offset < end:
                 batch.delete(self._reference_key(offset))
         try:
@@ -194,7 +195,7 @@ class InstanceIndex(RecordIndex):
             rows = self._reader.scan(self._key(first), self._key(end))
             written = [int.from_bytes(key[-8:]) for key, _ in islice(rows, _POINT_DELETES_MAX)]
             if len(written) < _POINT_DELETES_MAX:
-                return written + [offset for offset in self.unwritten if first <= offset < end]
+                return written + [offset for offset in self._unwritten if first <= offset < end]
         return None
 
     def _start_key(self, reader: EngineReader, offset: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Holds what Redis streams, pulls and backups remember about a partition on its leader.
+"""Holds what queues, Redis streams and backups remember about a partition on its leader.
 
 This state is neither replicated nor stored. It lasts as long as the replica stays in memory.
 """
@@ -6,7 +6,7 @@ This state is neither replicated nor stored. It lasts as long as the replica sta
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from node.partition.commands import Append
@@ -35,6 +35,19 @@ class RedisStreamState:
     adding_listeners: list[Callable[[], None]] = field(default_factory=list)
     # The last term in which this leader has caught up with the renamings of its topic.
     caught_up_term: int = 0
+
+
+class Granters(list[Callable[[Append], Iterable[int]]]):
+    """Lists the functions that lease the records of an append to waiting consumers."""
+
+    __slots__ = ()
+
+    def grants(self, append: Append) -> tuple[int, ...]:
+        """Returns the leases to add to the next proposed append; see Append.grants."""
+        grants: list[int] = []
+        for granter in self:
+            grants += granter(append)
+        return tuple(grants)
 
 
 class RecentPulls:

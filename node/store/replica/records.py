@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from cluster.interfaces import CorruptEntry, EngineReader, EngineSnapshot, LogStore
+from cluster.interfaces import CorruptEntry, CorruptRow, EngineReader, EngineSnapshot, LogStore
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchLocation, first_offset_by_bytes
 from node.partition.commands import RemoteSegment
@@ -152,6 +152,18 @@ class PartitionRecords:
                 yield row
             elif live_offset - row.next_offset > _SEEK_ROWS * row.record_count:
                 rows = scan(live_offset, reader)
+
+    def _first_row_offset(self, first_offset: int) -> int:
+        """Returns the base offset of the row that holds `first_offset`, or a lower bound if that
+        row is damaged or not yet written."""
+        try:
+            row = next(self.index.local_rows(first_offset), None)
+        except CorruptRow:
+            return 0
+        if row is not None and row.base_offset <= first_offset:
+            return row.base_offset
+        is_in_gap = row is not None and self.machine.compacted.bits(first_offset, 1)
+        return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
 
     def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
         """Finds, by binary search, the first local row whose entry index is above `above`."""

@@ -108,6 +108,11 @@ class RemotePart:
             yield segment
             offset = segment.next_offset
 
+    def inherit_holds(self, former: RemotePart | None) -> None:
+        """Takes over the snapshots that were held before a checkpoint was restored."""
+        if former is not None:
+            self.held = former.held
+
     def hold(self, snapshot: EngineReader) -> Callable[[], object]:
         """Makes reads from a new snapshot see the present remote records, until the result is
         called. Any other snapshot has only local records."""

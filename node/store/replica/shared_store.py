@@ -69,7 +69,6 @@ from node.store.replica.store import PartitionStore, is_recovery
 from node.store.replica.tiered import FrozenWithPages
 from node.store.replica.transfers import RecentTransfers, marks_of, may_transfer
 from node.store.storage.checkpoints import CheckpointStore
-from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.record_index import OFFSET_MAX, RecordRow
 from node.v1.shared_pb2 import (
     AddressedCommand,
@@ -252,10 +251,11 @@ class SharedStore(PartitionStore):
             if self.retained.referrers:
                 self.retained.retain(batch, entry)
         for store in self._written:
-            store.index.unwritten = []
+            store.index.end_batch()
         self._written = []
         self.recent.prune()
-        self._notify_applied()
+        for listener in self.apply_listeners:
+            listener()
         return replies
 
     def _reference(
@@ -374,8 +374,7 @@ class SharedStore(PartitionStore):
         number = image.size.number
         index = self._new_index(number, is_new=True)
         for row, command in zip(image.rows, commands, strict=True):
-            index.command = command
-            index.put(batch, RecordRow(*_row_fields(row)))
+            index.put(batch, RecordRow(*_row_fields(row)), command)
         for name, data in zip(image.page_names, image.pages, strict=True):
             self.pages.put(name, data)
         head = image.head
@@ -443,7 +442,7 @@ class SharedStore(PartitionStore):
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
         """Returns no entries to delete, because `retained` deletes those from the live index on."""
-        self._finished = FinishedEntries()
+        self._reclaimer.forget_finished()
         return []
 
     def freeze(self) -> FrozenState:

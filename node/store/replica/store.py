@@ -5,22 +5,22 @@ PartitionStore connects Raft to the pure state machine of node/partition:
     entry --decode--> command --PartitionMachine.apply--> reply, for the proposer
                                                           effects, which update the record index
 
-It also tells Raft which log entries still hold records, and saves and restores checkpoints. Readers
-(records.py) see new index rows once the host has written the turn's batch. Tasks that are woken
-from here run only after that.
+It also saves and restores checkpoints. Readers (records.py) see new index rows once the host has
+written the turn's batch. Tasks that are woken from here run only after that.
+
+The store passes on what it applies: reclaiming.py decides which log entries can be deleted,
+tiered.py follows the offloaded records, and reports.py updates the node's counters.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 
 from cluster.interfaces import (
     CheckpointMeta,
-    CorruptRow,
     Differences,
     EngineReader,
     Entry,
@@ -32,9 +32,7 @@ from cluster.interfaces import (
 )
 from node.base.counters import NodeCounters
 from node.base.records.ingest import SCHEDULED
-from node.partition.accounts.account import Cause
 from node.partition.cleanup.due_trims import DueTrims
-from node.partition.cleanup.holes import Hole
 from node.partition.commands import (
     ADDRESSED,
     Append,
@@ -51,24 +49,24 @@ from node.partition.commands import (
     Offloaded,
     Promote,
     RecordsAppended,
-    RecordsCompacted,
     Redrive,
     SetMachineVersion,
     Settings,
     StageInputs,
-    Trim,
     Trimmed,
 )
 from node.partition.machine import PartitionMachine
 from node.store.replica import codec
 from node.store.replica.attention import Attention
 from node.store.replica.clock import NodeTime, PartitionClock
+from node.store.replica.leader_state import Granters
+from node.store.replica.reclaiming import LogReclaimer
 from node.store.replica.records import PartitionRecords
 from node.store.replica.remote_part import RemotePart
+from node.store.replica.reports import LeaderReports
 from node.store.replica.rows import index_row
 from node.store.replica.tiered import Tiered, Tiering
 from node.store.storage import keys
-from node.store.storage.finished_entries import FinishedEntries
 from node.store.storage.reclaim_mark import ReclaimMark
 from node.store.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow
 
@@ -107,12 +105,11 @@ class PartitionStore(PartitionRecords):
 
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
     - `apply_listeners` are called after any entry or change of leadership, on the same terms.
-    - `granters` supply the leases of the next Append to be proposed; see Append.grants.
     - `plain_offsets` are the latest that this leader has appended without a schedule or an address.
     """
 
     differences: Differences | None = None
-    _needs_attention_as_follower = True
+    _has_own_log = True  # An instance of a shared group has none.
 
     # The dictionary of each store would take 1.3 KB more if a subclass exceeded 30 attributes.
     __slots__ = ("__dict__", "__weakref__", "_attention", "_counters", "group_id", "leader_term")
@@ -130,7 +127,6 @@ class PartitionStore(PartitionRecords):
         is_only_partition: bool = False,
         machine: PartitionMachine | None = None,
         index: RecordIndex | None = None,
-        finished: FinishedEntries | None = None,
         tiering: Tiering | None = None,
     ) -> None:
         machine = machine or PartitionMachine(machine_version)
@@ -143,22 +139,25 @@ class PartitionStore(PartitionRecords):
         self._first_machine_version = machine_version  # applies to the log's first entry
         self._attention = attention
         self._counters = counters
+        self._reports = LeaderReports(group_id, counters, attention)
+        self._must_wake_readers = False  # at the next `_announce`
 
         # Only a leader uses these.
         self.leader_term = 0  # 0 unless this replica leads
         self.clock = PartitionClock(group_id, time, counters)
         self.stamp = self.clock.stamp
         self.scans = MaintenanceScans()
-        self.granters: list[Callable[[Append], Iterable[int]]] = []
+        self.granters = Granters()
         self.plain_offsets = range(0)
 
-        # These decide which log entries can be deleted.
         self.reclaim_mark = ReclaimMark(reader, group_id)
-        self._live_index = 1  # No earlier entry holds a local record.
-        self._finished = finished or FinishedEntries()
-        self._restored_holes: tuple[Hole, ...] = ()  # not yet added to `_finished`
         self._tiering = tiering  # None if the partition cannot offload
         self._tiered: Tiered | None = None  # None until it has offloaded
+
+    @cached_property
+    def _reclaimer(self) -> LogReclaimer:
+        """It is created on demand, because the many instances never need one."""
+        return LogReclaimer(self._log, self.index, self.reclaim_mark)
 
     @property
     def can_offload(self) -> bool:
@@ -175,9 +174,7 @@ class PartitionStore(PartitionRecords):
 
         The caller must stop the replica on UnknownCommand, and the node on NewerMachineVersion.
         """
-        machine = self.machine
         replies = list[object]()
-        wakes_readers = False
         for entry in entries:
             if entry.kind != _COMMAND:
                 self._skip_raft_entry(entry)
@@ -185,47 +182,61 @@ class PartitionStore(PartitionRecords):
                 continue
             command = entry.command or codec.decode(entry.data)
             entry.command = None  # It holds a copy of the batch, and the log keeps the entry.
-            reply, effects = machine.apply(entry.index, entry.term, command)
+            reply, effects = self._apply_command(entry.index, entry.term, command, batch)
             replies.append(reply)
-            kind = type(command)
-            if kind is not Append or not effects:
-                self._finished.add(entry.index, entry.size)
-            if kind in _CHANGES_TIME:
-                self._follow_time_change(command)
-            if effects or kind in _AFFECTS_CONSUMERS:
-                wakes_readers = True
-            for effect in effects:
-                if type(effect) is RecordsAppended:
-                    self.index.put(batch, index_row(effect))
-                    if self.leader_term:
-                        self._extend_plain_offsets(effect)
-                else:
-                    self._apply_removal(command, effect, batch)
-        if not machine.is_partial and machine.queues.context.unreported:
-            self._report_removals()
-        self._counters.partition_changes += 1
-        self._note_change()
-        if wakes_readers and self.listeners:
-            self._notify_listeners()
-        elif self.apply_listeners:
-            self._notify_applied()
+            if type(command) is not Append or not effects:
+                self._reclaimer.applied_without_records(entry)
+        self._announce()
         return replies
+
+    def _apply_command(
+        self, index: int, term: int, command: Command, batch: WriteBatch, stored: object = None
+    ) -> tuple[object, Sequence[Effect]]:
+        """Returns the machine's reply and effects. `stored` goes to the index with a new row."""
+        reply, effects = self.machine.apply(index, term, command)
+        kind = type(command)
+        if kind in _CHANGES_TIME:
+            self._follow_time_change(command)
+        if effects or kind in _AFFECTS_CONSUMERS:
+            self._must_wake_readers = True
+        for effect in effects:
+            if type(effect) is not RecordsAppended:
+                self._apply_removal(command, effect, batch)
+                continue
+            self.index.put(batch, index_row(effect), stored)
+            if self.leader_term:
+                start = effect.base_offset
+                end = start + effect.record_count
+                if effect.features & (SCHEDULED | ADDRESSED):
+                    start = end
+                elif start == self.plain_offsets.stop:
+                    start = self.plain_offsets.start
+                self.plain_offsets = range(start, end)
+        return reply, effects
+
+    def _announce(self) -> None:
+        """Tells the rest of the node that the replica's state or leadership has changed."""
+        machine = self.machine
+        is_leader = self.leader_term > 0
+        if not machine.is_partial and machine.queues.context.unreported:
+            self._reports.take_queue_removals(machine, is_leader=is_leader)
+        self._counters.partition_changes += 1
+        # The id of an instance that follows may already belong to the moved topic's new replica.
+        if is_leader or self._has_own_log:
+            self._attention.note(self.group_id, machine, is_leader=is_leader)
+        if self._must_wake_readers:
+            self._must_wake_readers = False
+            for listener in self.listeners:
+                listener()
+        for listener in self.apply_listeners:
+            listener()
 
     def _skip_raft_entry(self, entry: Entry) -> None:
         """Passes over a no-op or a change of the Raft configuration."""
         self.machine.skip(entry.index)
         if is_recovery(entry, self._log.term(entry.index - 1)):
             self.machine.lost_majority()
-        self._finished.add(entry.index, entry.size)
-
-    def _extend_plain_offsets(self, appended: RecordsAppended) -> None:
-        start = appended.base_offset
-        end = start + appended.record_count
-        if appended.features & (SCHEDULED | ADDRESSED):
-            start = end
-        elif start == self.plain_offsets.stop:
-            start = self.plain_offsets.start
-        self.plain_offsets = range(start, end)
+        self._reclaimer.applied_without_records(entry)
 
     def _follow_time_change(self, command: Command) -> None:
         if isinstance(command, FinishImport | FinishCopy | Promote):
@@ -244,14 +255,11 @@ class PartitionStore(PartitionRecords):
         """Handles records that were trimmed, offloaded or compacted."""
         if type(effect) is Trimmed:
             self._apply_trim(effect, batch)
-            if self.leader_term and effect.records:
-                self._report_trim(command, effect.records)
         elif type(effect) is Offloaded:
             remote = self.remote or self._open_remote(is_restored=False)
             remote.added(effect.segment)
-        elif type(effect) is RecordsCompacted and self.leader_term:
-            self._counters.compacted_records += effect.records
-            self._counters.compacted_bytes += effect.stored_bytes
+        if self.leader_term:
+            self._reports.removal(command, effect)
 
     def _apply_trim(self, trimmed: Trimmed, batch: WriteBatch) -> None:
         """Deletes index rows at once. Entries stay until a durable checkpoint covers the trim,
@@ -260,66 +268,21 @@ class PartitionStore(PartitionRecords):
         self.index.delete_below(batch, self._first_row_offset(trimmed.first_offset))
         for hole in trimmed.holes:
             self.index.delete(batch, hole.first_offset, hole.next_offset)
-            if (entries := self._local_entries(hole)) is not None:
-                self._finished.trimmed(*entries, hole.stored_bytes)
+        if self._has_own_log:
+            self._reclaimer.trimmed(self.machine, trimmed.holes)
         if self._tiered is not None:
-            self._tiered.remote.removed(trimmed.holes)
-            self._tiered.continue_drops()
-        if self.leader_term:
-            self._counters.trimmed_records += trimmed.records
+            self._tiered.trimmed(trimmed.holes)
 
-    def _first_row_offset(self, first_offset: int) -> int:
-        """Returns the base offset of the row that holds `first_offset`, or a lower bound if that
-        row is damaged or not yet written."""
-        try:
-            row = next(self.index.local_rows(first_offset), None)
-        except CorruptRow:
-            return 0
-        if row is not None and row.base_offset <= first_offset:
-            return row.base_offset
-        is_in_gap = row is not None and self.machine.compacted.bits(first_offset, 1)
-        return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
-
-    # --- notifications and metrics ---------------------------------------------------------------
-
-    def _notify_listeners(self) -> None:
-        for listener in itertools.chain(self.listeners, self.apply_listeners):
-            listener()
-
-    def _notify_applied(self) -> None:
-        for listener in self.apply_listeners:
-            listener()
-
-    def _note_change(self) -> None:
-        if self.leader_term or self._needs_attention_as_follower:
-            self._attention.note(self.group_id, self.machine, is_leader=self.leader_term > 0)
-
-    def _report_removals(self) -> None:
-        unreported = self.machine.queues.context.unreported
-        if self.leader_term:
-            for (subscription_id, cause), records in unreported.items():
-                self._attention.on_removal(records, self.group_id, subscription_id, cause)
-        unreported.clear()
-
-    def _report_trim(self, command: object, records: int) -> None:
-        """Reports records lost to a limit. A purge is reported by the node of its caller."""
-        if type(command) is Append:
-            self._attention.on_removal(records, self.group_id, "", Cause.LENGTH_LIMIT)
-        elif type(command) is Trim and not command.is_purge:
-            self._attention.on_removal(records, self.group_id, "", Cause.RETENTION)
+    # --- leading ---------------------------------------------------------------------------------
 
     def count_deliveries(self) -> None:
         """Adds the queues' counts to the node's counters if this replica leads, and resets them."""
-        for name, count in self.machine.queues.take_counts().items():
-            if self.leader_term:
-                setattr(self._counters, name, getattr(self._counters, name) + count)
+        self._reports.take_queue_counts(self.machine, is_leader=self.leader_term > 0)
 
     def count_delivery(self, row: RecordRow) -> None:
         """Records the latency of the first delivery of a row's records."""
         age_ms = self.clock.node_clock.wall_ms() - row.append_time_ms
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
-
-    # --- leading ---------------------------------------------------------------------------------
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         if is_leader:
@@ -330,7 +293,6 @@ class PartitionStore(PartitionRecords):
 
     def set_leader_term(self, term: int) -> None:
         """Begins to lead in a term, or stops with 0."""
-        self._counters.partition_changes += 1
         self.count_deliveries()
         if term:
             self.clock.start(self.machine)
@@ -338,8 +300,8 @@ class PartitionStore(PartitionRecords):
             self.clock.stop()
         self.leader_term = term
         self.plain_offsets = range(0)
-        self._note_change()
-        self._notify_listeners()
+        self._must_wake_readers = True
+        self._announce()
 
     def confirmed_ms(self) -> int:
         """Returns the wall time by which records may be deleted for their age. Raises NotLeader."""
@@ -358,13 +320,6 @@ class PartitionStore(PartitionRecords):
         known = self.machine.settings
         version = settings.version
         return version > known.version and settings != replace(known, version=version)
-
-    def grants(self, append: Append) -> tuple[int, ...]:
-        """Returns the leases to add to the next proposed append, for consumers that are waiting."""
-        grants: list[int] = []
-        for granter in self.granters:
-            grants += granter(append)
-        return tuple(grants)
 
     # --- checkpoints (see cluster.interfaces.Machine) --------------------------------------------
 
@@ -395,12 +350,7 @@ class PartitionStore(PartitionRecords):
     def _adopt(self, meta: CheckpointMeta | None, machine: PartitionMachine) -> None:
         """Replaces the machine with a restored one, and resets all that was derived from it."""
         self.machine = machine
-        if meta is None:
-            self._finished = FinishedEntries()
-        else:
-            self._live_index = meta.live_index
-            last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
-            self._finished = FinishedEntries(range(self._log.first_index, last + 1))
+        self._reclaimer.restore(meta, machine)
         former = self.remote
         if former is not None:
             former.close()
@@ -408,12 +358,10 @@ class PartitionStore(PartitionRecords):
             self.index.remote = None
             self._tiered = None
         if machine.remote.end_offset:
-            remote = self._open_remote(is_restored=True)
-            remote.held = former.held if former else {}
-        self._restored_holes = tuple(self.machine.holes)
+            self._open_remote(is_restored=True).inherit_holds(former)
         self._follow_corrections()
-        self._note_change()
-        self._notify_listeners()
+        self._must_wake_readers = True
+        self._announce()
 
     def _open_remote(self, *, is_restored: bool) -> RemotePart:
         assert self._tiering is not None, f"group {self.group_id} cannot have remote records"
@@ -433,19 +381,7 @@ class PartitionStore(PartitionRecords):
     # --- deleting log entries (see cluster.interfaces.Machine) -----------------------------------
 
     def live_index(self) -> int:
-        """Returns a lower bound for the index of the first entry that holds a local record."""
-        machine = self.machine
-        if machine.first_offset == machine.next_offset:
-            self._live_index = machine.applied_index + 1
-            return self._live_index
-        # If the row is not yet written or is unreadable, the previous bound is still valid.
-        self._live_index = max(self._live_index, machine.remote.last_index + 1)
-        with contextlib.suppress(CorruptRow):
-            first_offset = machine.live_offset(machine.remote.end_offset)
-            row = self.index.find(first_offset)
-            if row is not None and row.base_offset <= first_offset:
-                self._live_index = row.entry_index
-        return self._live_index
+        return self._reclaimer.live_index(self.machine)
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields the reader's local rows of untrimmed records whose entry index is above `above`.
@@ -458,41 +394,13 @@ class PartitionStore(PartitionRecords):
             yield row.entry_index, *self.index.stored(row, reader)
 
     def finished_bytes(self, below: int) -> int:
-        self._finish_restored_holes()
-        return self._finished.bytes_below(below) + self._compacted_tail_bytes(below)
-
-    def _compacted_tail_bytes(self, below: int) -> int:
-        """Estimates what compaction can reclaim once a checkpoint has shortened the Raft tail."""
-        mark = self.reclaim_mark
-        if not self._log.first_index <= mark.blocked_index < below:
-            return 0
-        _, removed_bytes = self.machine.compacted.above(mark.offset)
-        return min(removed_bytes, self._log.bytes_between(mark.blocked_index, below - 1))
+        return self._reclaimer.finished_bytes(self.machine, below)
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        self._finish_restored_holes()
         if self._tiered is not None:
             self._tiered.after_checkpoint()
-        if unknown := self._finished.unknown:
-            with contextlib.suppress(CorruptRow):  # Some entries then stay until they are trimmed.
-                rows = self.history(self._reader, unknown.start - 1)
-                self._finished.find(entry_index for entry_index, _, _ in rows)
-        return self._finished.take(below, count_max)
-
-    def _finish_restored_holes(self) -> None:
-        """Schedules the entries of restored holes for deletion. They may still be in the log, if
-        the process died before deleting them or the replica was behind."""
-        holes = self._restored_holes
-        self._restored_holes = ()
-        ranges = filter(None, map(self._local_entries, holes))
-        self._finished.restored(list(ranges), self._log.bytes_between)
-
-    def _local_entries(self, hole: Hole) -> tuple[int, int] | None:
-        """Returns the first and last index of a hole's entries, without the offloaded ones. Those
-        lie below `live_index`, and are deleted in any case."""
-        first_index = max(hole.first_index, self.machine.remote.last_index + 1)
-        is_local = hole.next_offset > self.machine.remote.end_offset
-        return (first_index, hole.last_index) if is_local else None
+        history_above = partial(self.history, self._reader)
+        return self._reclaimer.take_finished(self.machine, history_above, below, count_max)
 
 
 def is_recovery(entry: Entry, previous_term: int) -> bool:

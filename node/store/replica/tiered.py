@@ -10,11 +10,12 @@ catches up from it, would lack live records until it had applied the Offload.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
 from cluster.interfaces import Engine, EngineReader, FrozenState, WriteBatch
+from node.partition.cleanup.holes import Hole
 from node.partition.machine import PartitionMachine
 from node.store.replica.remote_part import RemotePart
 from node.store.replica.segment_list import SegmentList
@@ -71,7 +72,11 @@ class Tiered:
         self.remote.drop_obsolete()
         return FrozenWithPages(own, self.remote.list.pages.freeze())
 
-    def continue_drops(self) -> None:
+    def trimmed(self, holes: Sequence[Hole]) -> None:
+        self.remote.removed(holes)
+        self._continue_drops()
+
+    def _continue_drops(self) -> None:
         """Requests another checkpoint if obsolete descriptors remain, since each deletes only
         some."""
         if self.remote.list.has_obsolete and not self.remote.held:
@@ -91,7 +96,7 @@ class Tiered:
 
     def after_checkpoint(self) -> None:
         """Deletes the offloaded rows. Obsolete descriptors may need further checkpoints."""
-        self.continue_drops()
+        self._continue_drops()
         meta = self._tiering.checkpoints.meta()
         frozen_index, end_offset = self._frozen
         is_stored = meta is not None and meta.index >= frozen_index

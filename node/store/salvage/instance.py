@@ -45,7 +45,7 @@ from node.store.salvage.pages import StoredPages
 from node.store.salvage.partition import missing_records, restored, row_of
 from node.store.salvage.replica import StoredReplica
 from node.store.storage import keys
-from node.store.storage.record_index import RecordIndex, RecordRow
+from node.store.storage.record_index import RecordRow
 from node.v1.shared_pb2 import InstanceHead
 
 FIRST_VERSION = features.SHARED_GROUPS  # of the machine of a new instance
@@ -206,7 +206,6 @@ class StoredInstance:
             term = max(term, versions[-1].term)
             data = versions[0].data
             self._recoveries = term
-            self.index.command = data  # for the row that applying it may write
             yield _entry(index, term, data)
 
     def rewrite(self, state: FrozenState, live_index: int, replica_id: int) -> None:
@@ -370,10 +369,7 @@ class StoredInstance:
             row = row_of(scratch, data, offset)
             # A batch that overlaps the next one had duplicates, and it is unknown which.
             if row and row.next_offset <= end:
-                # The base class writes only the row, and leaves the stored command alone.
-                RecordIndex.put(
-                    self.index, self.engine.open_batch(), row._replace(entry_index=index)
-                )
+                self.index.put(self.engine.open_batch(), row._replace(entry_index=index))
 
 
 def _entry(index: int, term: int, data: bytes | memoryview) -> Entry:

@@ -352,7 +352,7 @@ class _Replay:
                 self._apply(entry, command)
             elif not self._has_gap:
                 _, effects = machine.apply(entry.index, entry.term, command)
-                self._put_rows(effects)
+                self._put_rows(entry, effects)
             else:
                 end = next_offset if row is None else row.base_offset
                 self._replay_append_after_gap(entry, command, row, end)
@@ -465,7 +465,7 @@ class _Replay:
             if not self._restored_rows:
                 self._restored_from = machine.next_offset
             self._restored_rows += 1
-            self._put_rows(self._force(entry, append))
+            self._put_rows(entry, self._force(entry, append))
 
     def _force(self, entry: Entry, append: c.Append) -> tuple[c.Effect, ...]:
         """Stores the batch even if its producer's state is outdated, by applying the same entry
@@ -478,10 +478,10 @@ class _Replay:
                 break
         return effects
 
-    def _put_rows(self, effects: Iterable[c.Effect]) -> None:
+    def _put_rows(self, entry: Entry, effects: Iterable[c.Effect]) -> None:
         for effect in effects:
             if isinstance(effect, c.RecordsAppended):
-                self._index.put(self._stored.engine.open_batch(), index_row(effect))
+                self._index.put(self._stored.engine.open_batch(), index_row(effect), entry.data)
 
 
 def _standalone(append: c.Append) -> c.Append:

@@ -90,7 +90,8 @@ class RecordIndex:
         self._last_put = None
         self._last_read = None
 
-    def put(self, batch: WriteBatch, row: RecordRow) -> None:
+    def put(self, batch: WriteBatch, row: RecordRow, command: object = None) -> None:
+        """Adds a row. Only an index without a log of its own stores the row's `command`."""
         base_offset, index, count, appended_ms, created_min_ms, created_max_ms, columns = row
         if base_offset < self._floor:
             self._floor = base_offset

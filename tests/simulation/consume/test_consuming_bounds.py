@@ -439,7 +439,7 @@ async def test_leases_of_a_produce_that_was_refused_take_no_room(cluster: SimClu
         await consumer.settle([again])
         await asyncio.sleep(1.0)
         refused = Append(UNSTAMPED, b"batch", 100)
-        assert dispatcher_of(cluster).local.store.grants(refused)
+        assert dispatcher_of(cluster).local.store.granters.grants(refused)
         await consumer.until(2)
 
 
