@@ -293,7 +293,7 @@ class MqttClient:
         """Returns why messages do not reach the client, or an empty string."""
         if self._deliveries.is_window_full:
             return f"its window of {self.held_messages} unacknowledged messages is full"
-        if self._deliveries.retained.is_reading:
+        if self._deliveries.is_reading_retained:
             return "the retained messages of a new subscription are being read"
         if self._access.is_denying or self._subscriptions.withheld_shares:
             return "its user lacks the right to messages that it has subscribed to"

@@ -11,12 +11,15 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
 from typing import Any, NamedTuple
 
 from node.api.access.rules import denied
 from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.model import Delivery, MqttMessage, Receiver
 from node.api.mqtt.parts import MqttParts
+from node.base.background.timing import wait_until
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.shared_prefetch import PrefetchMember, SharedPrefetch
 from node.messaging.mqtt.routing.shares import ShareMember
@@ -32,6 +35,7 @@ _SMALL_BYTES = 64 << 10
 _MESSAGE_OVERHEAD_BYTES = 300
 _PROPERTY_OVERHEAD_BYTES = 150
 _REVOKED_PER_TURN = 256
+_PATIENCE_S = 0.06  # A page of retained messages is not shed before it has waited this long.
 # The packet ids that DeliveryQueue assigns. A persistent session assigns the others.
 OWN_IDS = range(32_768, SPARE_IDS.start)
 
@@ -53,16 +57,25 @@ def size_of(message: MqttMessage) -> int:
     return size
 
 
+class _Page(Enum):
+    """The states of a page of retained messages, in their order."""
+
+    KEPT = auto()
+    SHED = auto()  # Its unsent messages were dropped, because the node needed their memory.
+    WANTED_AGAIN = auto()  # The client has had room for a message since then.
+
+
 @dataclass(slots=True)
-class WaitingRetained:
+class _WaitingRetained:
     """Holds a page of retained messages for a new subscription."""
 
     # Short queues are lists, because even an empty deque takes 760 bytes.
     messages: list[MqttMessage] = field(default_factory=list)
     size_bytes: int = 0
-    last_topic: str = ""  # of the last message that the client was sent
+    last_topic: str = ""  # of the page's last message that the client was sent
     is_reading: bool = False  # More are being read, and all other messages wait for them.
-    is_wanted: bool = False  # The client has had room for one since the page was last dropped.
+    state: _Page = _Page.KEPT
+    progress: asyncio.Event | None = None  # It exists while `until_retained_sent` waits.
 
 
 @dataclass(slots=True)
@@ -94,7 +107,6 @@ class DeliveryQueue:
     ) -> None:
         # The unacknowledged deliveries by packet id. Only a shared subscription's have a lease.
         self.in_flight: dict[int, Lease | None] = {}
-        self.retained = WaitingRetained()
         self.on_room: Callable[[], None] | None = None  # tells the queues to deliver again
         # Asks the persistent session whether this many new live messages must wait for its backlog.
         self.defer_live: Callable[[int], bool] | None = None
@@ -109,6 +121,7 @@ class DeliveryQueue:
         # here, because it is acknowledged when it is sent.
         self._ready: list[tuple[Delivery, int, Lease | None]] = []
         self._live = _WaitingLive()
+        self._retained = _WaitingRetained()
         self._releasing: set[int] = set()  # the packet ids with a PUBREL in `_ready`
         self._ready_bytes = 0
         self._ids_used = 0
@@ -121,7 +134,7 @@ class DeliveryQueue:
     def room(self, share: PrefetchMember | None = None) -> int:
         """Returns how many messages a share, or by default the session, may add now."""
         self._owes_room = True
-        room = 0 if self.retained.is_reading or self._live.due else self.spare_room
+        room = 0 if self._retained.is_reading or self._live.due else self.spare_room
         if self.shared_prefetch is not None and (member := share or self.session_window):
             return self.shared_prefetch.room_for(member, room)
         return room
@@ -184,6 +197,8 @@ class DeliveryQueue:
         size = size_of(message)
         self._live.messages.append((message, size))
         self._hold_live(size)
+        if parts.waiting.sheddable:
+            self._shed_slow_pages()
         if self.defer_live is not None:
             self._live.unplaced += 1
             self._place_live()
@@ -193,7 +208,7 @@ class DeliveryQueue:
     def _place_live(self) -> None:
         """Asks the session whether new live messages must wait for its backlog. That is postponed
         while retained messages are being read, because they may yet be added to the backlog."""
-        if self._live.unplaced and self.defer_live is not None and not self.retained.is_reading:
+        if self._live.unplaced and self.defer_live is not None and not self._retained.is_reading:
             if self.defer_live(self._live.unplaced):
                 self._live.deferred += self._live.unplaced
             self._live.unplaced = 0
@@ -204,22 +219,6 @@ class DeliveryQueue:
             self._live.deferred -= count
             self._live.due = len(self._live.messages) - self._live.deferred - self._live.unplaced
             self._receiver.wake()
-
-    def add_retained(self, message: MqttMessage) -> None:
-        if not self._is_closed:
-            self.retained.messages.append(message)
-            self._hold_retained(size_of(message))
-
-    def shed_retained(self) -> bool:
-        """Drops the retained messages if the node needs their memory. They must be read again."""
-        if is_shed := self._is_too_much(self.retained.size_bytes):
-            self.retained.messages.clear()
-            self._hold_retained(-self.retained.size_bytes)
-            self.retained.is_wanted = False
-        return is_shed
-
-    def wake(self) -> None:
-        self._receiver.wake()
 
     def _add_ready(self, delivery: Delivery, lease: Lease | None = None) -> None:
         size = 0 if delivery.message is None else size_of(delivery.message)
@@ -233,7 +232,7 @@ class DeliveryQueue:
         return held >= _SMALL_BYTES and self._parts.waiting.total >= NODE_WAITING_BYTES_MAX
 
     def _hold_retained(self, size: int) -> None:
-        self.retained.size_bytes += size
+        self._retained.size_bytes += size
         self._parts.waiting.total += size
 
     def _hold_live(self, size: int) -> None:
@@ -248,10 +247,75 @@ class DeliveryQueue:
         self.in_flight[packet_id] = lease
         return packet_id
 
+    # --- retained messages
+
+    @property
+    def is_reading_retained(self) -> bool:
+        return self._retained.is_reading
+
+    def begin_retained(self) -> None:
+        """Holds back all other messages until `end_retained`."""
+        self._retained.is_reading = True
+
+    def end_retained(self) -> None:
+        self._retained.is_reading = False
+        self._receiver.wake()
+
+    def add_retained(self, message: MqttMessage) -> None:
+        if not self._is_closed:
+            self._retained.messages.append(message)
+            self._hold_retained(size_of(message))
+            self._shed_slow_pages()
+
+    def wake(self) -> None:
+        self._receiver.wake()
+
+    def has_sent_retained(self, *, needs_room: bool) -> bool:
+        """Returns whether the client is ready for another page, and has room if that is needed."""
+        if self._retained.messages or self._retained.state is _Page.SHED:
+            return False
+        return not needs_room or self.spare_room > 0
+
+    async def until_retained_sent(self, *, needs_room: bool) -> str | None:
+        """Waits for `has_sent_retained`, and ends the page. If the page was shed, it returns the
+        topic of its last message that the client was sent, or an empty string."""
+        retained = self._retained
+        sheddable = self._parts.waiting.sheddable
+        is_sent = partial(self.has_sent_retained, needs_room=needs_room)
+        retained.progress = asyncio.Event()
+        try:
+            await wait_until(is_sent, retained.progress, _PATIENCE_S)
+            sheddable[self._shed_page] = None
+            self._shed_slow_pages()
+            await wait_until(is_sent, retained.progress)
+            return None if retained.state is _Page.KEPT else retained.last_topic
+        finally:
+            sheddable.pop(self._shed_page, None)
+            retained.progress = None
+            retained.state = _Page.KEPT
+            retained.last_topic = ""
+
+    def _shed_slow_pages(self) -> None:
+        """Sheds the pages of any connections, oldest first, while the node is at its bound."""
+        waiting = self._parts.waiting
+        while waiting.sheddable and waiting.total >= NODE_WAITING_BYTES_MAX:
+            shed = next(iter(waiting.sheddable))
+            del waiting.sheddable[shed]
+            shed()
+
+    def _shed_page(self) -> None:
+        if self._is_too_much(self._retained.size_bytes):
+            self._retained.messages.clear()
+            self._hold_retained(-self._retained.size_bytes)
+            self._retained.state = _Page.SHED
+            self._receiver.wake()
+
     # --- the connection
 
     def take(self, now_ms: int) -> Delivery | None:
         """Returns the next packet to send. After None, the receiver is woken when there is one."""
+        if self._retained.progress is not None:
+            self._retained.progress.set()
         if self._pause is not None:
             return None
         if pause_s := self._access.delivery_pause_s():
@@ -276,7 +340,7 @@ class DeliveryQueue:
             if revoked == _REVOKED_PER_TURN:
                 self._pause = asyncio.get_running_loop().call_later(0, self._end_pause)
                 return None
-        if self._owes_room and self.on_room and self.spare_room and not self.retained.is_reading:
+        if self._owes_room and self.on_room and self.spare_room and not self._retained.is_reading:
             self._owes_room = False
             self.on_room()
         return None
@@ -287,7 +351,7 @@ class DeliveryQueue:
         Returns False if the connection ends, which is the only way to withdraw a stored message
         that has its packet id.
         """
-        if not (self._ready or self.retained.messages or self._live.messages):
+        if not (self._ready or self._retained.messages or self._live.messages):
             self._access.has_changed = False
         if not self._ready:
             return True
@@ -302,17 +366,18 @@ class DeliveryQueue:
     def _take_unstored(self, now_ms: int) -> MqttMessage | None:
         """Returns the next retained or live message that may be sent, and drops expired ones."""
         has_window = not self.is_window_full
-        while self.retained.messages:
-            if self.retained.messages[0].qos and not has_window:
+        while self._retained.messages:
+            if self._retained.messages[0].qos and not has_window:
                 return None
-            message = self.retained.messages.pop(0)
+            message = self._retained.messages.pop(0)
             self._hold_retained(-size_of(message))
-            self.retained.last_topic = message.topic
+            self._retained.last_topic = message.topic
             if not message.has_expired(now_ms):
                 return message
-        self.retained.is_wanted |= has_window
+        if has_window and self._retained.state is _Page.SHED:
+            self._retained.state = _Page.WANTED_AGAIN
         self._place_live()
-        while len(self._live.messages) > self._live.deferred and not self.retained.is_reading:
+        while len(self._live.messages) > self._live.deferred and not self._retained.is_reading:
             message, size = self._live.messages[0]
             if message.qos and not has_window:
                 return None
@@ -333,7 +398,8 @@ class DeliveryQueue:
         """Ends a delivery. An unknown packet id is ignored."""
         if (lease := self.in_flight.pop(packet_id, None)) is not None:
             lease.member.acknowledge(lease.receipt)
-        if self._live.messages or self.retained.messages or self._owes_room:
+        retained = self._retained
+        if self._live.messages or retained.messages or retained.progress or self._owes_room:
             self._receiver.wake()
 
     def close(self) -> None:
@@ -352,6 +418,6 @@ class DeliveryQueue:
         self._parts.counters.read_ahead_bytes_now -= self._ready_bytes
         self._ready_bytes = 0
         self._hold_live(-self._live.size_bytes)
-        self._hold_retained(-self.retained.size_bytes)
-        for held in (self.in_flight, self.retained.messages, self._ready, self._live.messages):
+        self._hold_retained(-self._retained.size_bytes)
+        for held in (self.in_flight, self._retained.messages, self._ready, self._live.messages):
             held.clear()

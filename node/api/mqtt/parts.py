@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
@@ -30,6 +31,8 @@ class WaitingBytes:
     """Adds up the live and retained messages that wait for the connections of a node."""
 
     total: int = 0
+    # Each function drops a page of retained messages that its client is slow to read.
+    sheddable: dict[Callable[[], None], None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

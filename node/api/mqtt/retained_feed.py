@@ -18,7 +18,6 @@ from node.api.mqtt.access import MqttAccess
 from node.api.mqtt.deliveries import DeliveryQueue
 from node.api.mqtt.model import MqttMessage
 from node.api.mqtt.parts import MqttParts
-from node.base.background.timing import backoff_s
 from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -26,9 +25,6 @@ from node.messaging.mqtt.retained.service import PAGE_S, RetainedMessagePage
 from node.messaging.mqtt.routing.subscriptions import MqttSubscription
 from node.messaging.mqtt.sessions.session import PersistentSession
 
-_FIRST_POLL_S = 0.002
-_LONGEST_POLL_S = 1.0
-_PATIENT_POLLS = 5  # A page may be shed after this many polls.
 _PORTION_US = 4_000  # bounds the conversion work of one `enqueue`
 # How often `_store` repeats changed values. A busier topic is soon corrected by its next message.
 _CORRECTIONS_MAX = 3
@@ -71,7 +67,7 @@ class RetainedFeed:
         self._wanted.update((one.filter, one) for one in subscriptions)
         if self._task is None:
             self._is_paused_or_done.clear()
-            self.deliveries.retained.is_reading = True
+            self.deliveries.begin_retained()
             self._task = self.parts.tasks.start(self._run(), name="mqtt retained")
             self._task.add_done_callback(lambda _: self._is_paused_or_done.set())
         await self._is_paused_or_done.wait()
@@ -94,8 +90,7 @@ class RetainedFeed:
             self.lose(refused_of(failure))
         finally:
             self._task = None
-            self.deliveries.retained.is_reading = False
-            self.deliveries.wake()
+            self.deliveries.end_retained()
 
     def _next_selection(self) -> _Selection:
         """Returns the leading subscriptions without wildcards, or else the first one alone."""
@@ -116,13 +111,11 @@ class RetainedFeed:
             if not any(map(self._is_wanted, selection.by_filter.values())):
                 return
             if page:
-                self.deliveries.retained.last_topic = after
                 await self._offer(page, selection, stored_until)
                 stored_until = max(stored_until, page[-1].topic)
                 del page  # Only the delivery queue counts what waits for the client.
-                was_shed = not await self._caught_up()
-                if was_shed:  # Reading resumes after the last message that the client was sent.
-                    after = self.deliveries.retained.last_topic
+                if (last_sent := await self._until_sent()) is not None:
+                    after = last_sent or after  # The rest of the page was shed.
                     continue
             if not next_after:
                 return
@@ -156,7 +149,7 @@ class RetainedFeed:
         if to_store:
             before_first = to_store[0].topic[:-1]  # A prefix of a name sorts before the name.
             await self._store(to_store, selection, max(stored_until, before_first))
-            self.deliveries.retained.is_reading = False  # The session's queue now has the order.
+            self.deliveries.end_retained()  # The session's queue now has the order.
         self.deliveries.wake()
 
     async def _store(self, messages: list[MqttMessage], selection: _Selection, after: str) -> None:
@@ -173,25 +166,12 @@ class RetainedFeed:
             if not messages:
                 return
 
-    async def _caught_up(self) -> bool:
-        """Waits until the client has been sent the page. If the page was shed, it returns False
-        once the client is ready for more."""
-        polls = 0
-        deliveries = self.deliveries
-        is_shed = False
-        while (
-            deliveries.retained.messages  # A part of the page has not been sent.
-            or (is_shed and not deliveries.retained.is_wanted)  # The client is not ready again.
-            or (self.session and not deliveries.spare_room)  # Stored messages would pile up.
-        ):
+    async def _until_sent(self) -> str | None:
+        """Waits until the client is ready for more; see `DeliveryQueue.until_retained_sent`."""
+        needs_room = self.session is not None  # Stored messages would pile up otherwise.
+        if not self.deliveries.has_sent_retained(needs_room=needs_room):
             self._is_paused_or_done.set()
-            polls += 1
-            await asyncio.sleep(backoff_s(polls, _FIRST_POLL_S, _LONGEST_POLL_S))
-            if not is_shed and polls >= _PATIENT_POLLS:
-                is_shed = deliveries.shed_retained()
-            if is_shed:
-                deliveries.wake()
-        return not is_shed
+        return await self.deliveries.until_retained_sent(needs_room=needs_room)
 
 
 def _copy(message: MqttMessage, wanted: MqttSubscription) -> MqttMessage:

@@ -155,7 +155,7 @@ class Subscriptions:
                 handling = request.retain_handling  # See SubscribeRequest.
                 wants_retained = handling == 0 or (handling == 1 and is_new)
                 if wants_retained and not _is_shared(subscription):
-                    self.deliveries.retained.is_reading = True
+                    self.deliveries.begin_retained()
                     needing_retained.append(subscription)
                 await self._activate(subscription)
                 await pace.spend(_LEVEL_US * _levels(subscription.filter))
