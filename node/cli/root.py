@@ -115,8 +115,32 @@ def cli() -> None:
     The options below are accepted before or after the command name. Durations and sizes accept
     units, such as 30s, 7d, 64KiB and 1GB.
 
-    Errors are written to standard error as `error: REASON: message`. Exit codes: 0 success, 2 usage
-    error, 3 not found, 4 rejected, 5 unavailable or timed out, 6 outcome unknown, 1 other failure.
+    Errors are written to standard error as `error: REASON: message`.
+
+    \b
+    Exit codes:
+      0    success
+      1    other failure, or an unhealthy cluster
+      2    invalid usage or configuration
+      3    not found
+      4    rejected
+      5    unavailable or timed out
+      6    outcome unknown
+      7    `definitions diff` found differences
+      130  interrupted
+
+    \b
+    Further exit codes of serve, and from 12 to 15 of migrate and salvage:
+      10   port in use or not permitted
+      11   data directory of another or a removed node, or of another cluster
+      12   unsupported data format
+      13   disk full
+      14   data directory in use
+      15   data directory unusable
+      16   storage failure while running
+      17   version incompatible with the cluster
+      18   listen address unavailable
+      19   encryption_key_command failed
     """
 
 

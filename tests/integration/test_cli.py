@@ -255,12 +255,12 @@ async def test_a_cluster_that_is_not_healthy(cluster: LocalCluster) -> None:
     health = await quorumq(cluster, "-o", "json", "cluster", "health")
     async with asyncio.timeout(WITHIN_S):
         # Other problems, such as a missing leader, appear before the node counts as dead.
-        while "node 2 is dead: " not in health.out:
+        while "node 2 is down: " not in health.out:
             health = await quorumq(cluster, "-o", "json", "cluster", "health")
     assert health.code == failures.OTHER
     told = json.loads(health.out)
     assert not told["healthy"]
-    assert any(problem.startswith("node 2 is dead: ") for problem in told["problems"])
+    assert any(problem.startswith("node 2 is down: ") for problem in told["problems"])
 
 
 @pytest.mark.longer

@@ -14,6 +14,7 @@ from node.local_cluster import LocalCluster
 from tests.integration.command import quorumq
 
 LONG = "очередь " * 17
+WEEK_MS = 7 * 86_400_000
 
 
 async def text_of(cluster, *arguments, given=b""):
@@ -46,6 +47,31 @@ async def test_commands_for_topics_take_the_names_of_queues(single_node):
     assert "mail:outbound" in missing.err
     assert "no:such" in missing.err
     assert "it is an exchange" in (await quorumq(cluster, "lag", "amq.topic")).err
+
+
+@pytest.mark.longer
+async def test_a_creation_prints_what_was_decided_and_the_retention_that_applies(single_node):
+    async def fields_of(command):
+        printed = await text_of(single_node, *command.split())
+        return dict(line.split(maxsplit=1) for line in printed.splitlines())
+
+    async with library.connect(single_node.servers) as client:
+        await client.policies.set_policy("week", "^log$", namespace="brief", retention_ms=WEEK_MS)
+        topic = await fields_of("topic create brief/log --config dedup_window_count=5")
+        await client.policies.delete_policy("week", namespace="brief")
+    assert (topic["retention_ms"], topic["retention_bytes"]) == ("7d", "unlimited")
+    assert topic["dedup_window_count"] == "5"
+    assert topic.keys().isdisjoint({"feature_level", "hash_slots", "topic_id"})
+    assert await fields_of("subscription create brief/log work --kind queue") == {
+        "topic": "brief/log",
+        "name": "work",
+        "kind": "QUEUE",
+        "lease_ms": "unlimited",
+        "failed_attempts_max": "unlimited",
+    }
+    queue = await fields_of("queue create mail --namespace brief --length-max 0")
+    assert queue["length_max"] == "0"
+    assert queue.keys().isdisjoint({"topic", "subscription"})
 
 
 @pytest.mark.exhaustive

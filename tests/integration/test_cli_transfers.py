@@ -55,4 +55,4 @@ async def test_a_move_shows_its_progress_and_ends_when_the_limit_is_lifted():
         assert moving.returncode == 0
         reset = await quorumq(cluster, "--output=json", "cluster", "throttle", "--reset")
         assert reset.json["bytes_per_s"] is None
-        assert "settings: none\n" in (await quorumq(cluster, "cluster", "throttle")).out
+        assert "settings: unlimited\n" in (await quorumq(cluster, "cluster", "throttle")).out

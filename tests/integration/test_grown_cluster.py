@@ -53,7 +53,8 @@ async def test_an_unused_second_cluster_is_abandoned(
         read = ("read", "orders", "--from", "earliest", "--value")
         assert (await quorumq(cluster, "--server", first.client_endpoint, *read)).out == "early\n"
         strict = await quorumq(cluster, "cluster", "health", "--strict")
-        assert (strict.code, strict.out) == (failures.OTHER, "healthy\n")
+        assert strict.code == failures.OTHER
+        assert strict.out.startswith("healthy, but --strict fails because of ")
         assert "node 1 has no other node in `peers`" in strict.err
 
 

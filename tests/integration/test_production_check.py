@@ -22,6 +22,8 @@ async def test_an_open_node_without_a_memory_limit_fails_only_this_check():
         assert (await quorumq(cluster, "cluster", "health", "--strict")).code == 0
         result = await quorumq(cluster, "cluster", "health", "--production")
     assert result.code == 1
+    count = result.err.count("warning: ")
+    assert result.out == f"healthy, but --production fails because of {count} warnings\n"
     assert "(amqp_listen) accepts plaintext" in result.err
     assert "(amqp_listen) accepts clients without credentials" in result.err
     assert "node 1 has no memory limit" in result.err

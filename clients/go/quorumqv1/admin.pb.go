@@ -7971,6 +7971,7 @@ type ClusterCounts struct {
 	UnderReplicatedPartitions uint32                 `protobuf:"varint,3,opt,name=under_replicated_partitions,json=underReplicatedPartitions,proto3" json:"under_replicated_partitions,omitempty"`
 	LeaderlessPartitions      uint32                 `protobuf:"varint,4,opt,name=leaderless_partitions,json=leaderlessPartitions,proto3" json:"leaderless_partitions,omitempty"`
 	RunningOperations         uint32                 `protobuf:"varint,5,opt,name=running_operations,json=runningOperations,proto3" json:"running_operations,omitempty"`
+	InternalPartitions        *uint32                `protobuf:"varint,6,opt,name=internal_partitions,json=internalPartitions,proto3,oneof" json:"internal_partitions,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -8036,6 +8037,13 @@ func (x *ClusterCounts) GetLeaderlessPartitions() uint32 {
 func (x *ClusterCounts) GetRunningOperations() uint32 {
 	if x != nil {
 		return x.RunningOperations
+	}
+	return 0
+}
+
+func (x *ClusterCounts) GetInternalPartitions() uint32 {
+	if x != nil && x.InternalPartitions != nil {
+		return *x.InternalPartitions
 	}
 	return 0
 }
@@ -11236,6 +11244,7 @@ type SubscriptionStatistics struct {
 	DeadLetterWaitReason    *string                `protobuf:"bytes,45,opt,name=dead_letter_wait_reason,json=deadLetterWaitReason,proto3,oneof" json:"dead_letter_wait_reason,omitempty"`
 	ReceivedPerS            *float64               `protobuf:"fixed64,46,opt,name=received_per_s,json=receivedPerS,proto3,oneof" json:"received_per_s,omitempty"`
 	AcknowledgedPerS        *float64               `protobuf:"fixed64,47,opt,name=acknowledged_per_s,json=acknowledgedPerS,proto3,oneof" json:"acknowledged_per_s,omitempty"`
+	KnownAs                 *string                `protobuf:"bytes,48,opt,name=known_as,json=knownAs,proto3,oneof" json:"known_as,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -11464,6 +11473,13 @@ func (x *SubscriptionStatistics) GetAcknowledgedPerS() float64 {
 		return *x.AcknowledgedPerS
 	}
 	return 0
+}
+
+func (x *SubscriptionStatistics) GetKnownAs() string {
+	if x != nil && x.KnownAs != nil {
+		return *x.KnownAs
+	}
+	return ""
 }
 
 type StatisticsTotals struct {
@@ -12686,7 +12702,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vFeatureInfo\x12-\n" +
 	"\afeature\x18\x01 \x01(\x0e2\x13.quorumq.v1.FeatureR\afeature\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12#\n" +
-	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\xeb\x01\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\xb9\x02\n" +
 	"\rClusterCounts\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12\x1e\n" +
 	"\n" +
@@ -12694,7 +12710,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12>\n" +
 	"\x1bunder_replicated_partitions\x18\x03 \x01(\rR\x19underReplicatedPartitions\x123\n" +
 	"\x15leaderless_partitions\x18\x04 \x01(\rR\x14leaderlessPartitions\x12-\n" +
-	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\"\x8e\x06\n" +
+	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\x124\n" +
+	"\x13internal_partitions\x18\x06 \x01(\rH\x00R\x12internalPartitions\x88\x01\x01B\x16\n" +
+	"\x14_internal_partitions\"\x8e\x06\n" +
 	"\x12GetClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x127\n" +
@@ -13017,7 +13035,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\x94\n" +
+	"\x0f_appended_per_s\"\xc1\n" +
 	"\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
@@ -13051,10 +13069,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x18lacks_dead_letter_target\x18  \x01(\bR\x15lacksDeadLetterTarget\x12:\n" +
 	"\x17dead_letter_wait_reason\x18- \x01(\tH\x00R\x14deadLetterWaitReason\x88\x01\x01\x12)\n" +
 	"\x0ereceived_per_s\x18. \x01(\x01H\x01R\freceivedPerS\x88\x01\x01\x121\n" +
-	"\x12acknowledged_per_s\x18/ \x01(\x01H\x02R\x10acknowledgedPerS\x88\x01\x01B\x1a\n" +
+	"\x12acknowledged_per_s\x18/ \x01(\x01H\x02R\x10acknowledgedPerS\x88\x01\x01\x12\x1e\n" +
+	"\bknown_as\x180 \x01(\tH\x03R\aknownAs\x88\x01\x01B\x1a\n" +
 	"\x18_dead_letter_wait_reasonB\x11\n" +
 	"\x0f_received_per_sB\x15\n" +
-	"\x13_acknowledged_per_s\"\x89\x04\n" +
+	"\x13_acknowledged_per_sB\v\n" +
+	"\t_known_as\"\x89\x04\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -13772,6 +13792,7 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[95].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[105].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}

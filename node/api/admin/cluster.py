@@ -32,6 +32,7 @@ from node.log.tiering.service import CHECK_OWNERSHIP, REPORT, TAKE_OWNERSHIP
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
 from node.store.metadata.partition_router import PartitionRouter
+from node.store.metadata.topics.model import INTERNAL_TOPICS
 from node.store.metadata.topics.replication import fragile_topics
 from node.store.metadata.workers import by_node
 from node.store.storage.disk_watch import DiskRoom
@@ -252,9 +253,11 @@ class AdminCluster:
             live = sum(alive.get(group.node_of(voter), False) for voter in group.observed.voters)
             if live < topic.replication_factor:
                 under_replicated += 1
+        internal_topics = filter(None, map(catalog.internal_topic, INTERNAL_TOPICS))
         return leaders, pb.ClusterCounts(
             topics=catalog.topic_count + catalog.shared.counters.topics,
             partitions=catalog.partition_count + catalog.shared.counters.topics,
+            internal_partitions=sum(topic.partitions for topic in internal_topics) or None,
             under_replicated_partitions=under_replicated,
             leaderless_partitions=leaderless,
             running_operations=len(catalog.running_operations()),

@@ -13,14 +13,25 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 
+from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX
 from node.base.work.runners import BACKGROUND_PAUSE_S, PacedItems, WorkPace
 from node.delivery.dead_letters.targets import TargetFinder, lacks_target
+from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.events.names import QUEUE_SUBSCRIPTION
+from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.routing.filter_index import SHARE_SUBSCRIPTION
 from node.store.metadata.survey import is_surveyed, surveyed_topics
-from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
+from node.store.metadata.topics.model import (
+    SESSION_QUEUE_PREFIX,
+    SHARE_QUEUE_PREFIX,
+    Subscription,
+    SubscriptionKind,
+    Topic,
+)
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, readable_start
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -33,7 +44,10 @@ _TOPIC_SUMS = (
     *("stored_bytes", "remote_bytes"),
 )
 # These figures of a subscription are merged by their maximum, and all others by their sum.
-_MAXIMA = ("last_removed_at_ms", "oldest_unsettled_ms", "consumers", "dead_letter_wait_reason")
+_MAXIMA = (
+    *("last_removed_at_ms", "oldest_unsettled_ms", "consumers"),
+    *("dead_letter_wait_reason", "known_as"),
+)
 
 _CountedShare = tuple[int, own.SubscriptionShare]  # with the number of partitions that it covers
 
@@ -227,6 +241,8 @@ def _subscription(
             known = getattr(merged, descriptor.name)
             total = max(known, value) if descriptor.name in _MAXIMA else known + value
             setattr(merged, descriptor.name, total)
+    if known_as := _known_as(catalog, topic, row):
+        merged.known_as = known_as
     if row.kind is SubscriptionKind.STREAM:
         merged.consumers = len({owner for _, part in parts for owner in part.owners})
         return merged
@@ -238,6 +254,27 @@ def _subscription(
     if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):
         merged.delayed_records = merged.backlog_records  # They wait for their time to expire.
     return merged
+
+
+def _known_as(catalog: TopicCatalog, topic: Topic, row: Subscription) -> str:
+    """Returns the word that the clients of another protocol have for a subscription, or ""."""
+    is_queue = row.kind is SubscriptionKind.QUEUE
+    _, _, topic_name = topic.name.partition("/")
+    if topic_name.startswith(SESSION_QUEUE_PREFIX) and row.name == QUEUE_SUBSCRIPTION:
+        return "MQTT session"
+    if topic_name.startswith(SHARE_QUEUE_PREFIX) and row.name == SHARE_SUBSCRIPTION:
+        return "shared MQTT subscription"
+    if row.name == MAPPING_SUBSCRIPTION:
+        return "MQTT mapping"
+    if is_queue and row.name == QUEUE_SUBSCRIPTION:
+        return "queue"
+    group = stored_group(catalog, row.name)
+    if group is not None and topic.name in group.topics:
+        return "share group" if is_queue else "consumer group"
+    given_name = readable_start(row.name) if is_queue else ""
+    if given_name.startswith(DURABLE_PREFIX):
+        return "durable subscriber"
+    return "queue" if given_name.startswith(VIRTUAL_PREFIX) else ""
 
 
 def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, str]:

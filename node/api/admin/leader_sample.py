@@ -138,6 +138,8 @@ def _add_subscription(
 ) -> None:
     sums.consumers = max(sums.consumers, reading.consumers or 0)
     sums.polled_partitions += int(reading.is_polled)
+    if reading.is_redis_group:  # Only the partition knows this; see cluster_sample.py for the rest.
+        sums.known_as = "Redis group"
     sums.given_up_records += reading.given_up_records
     sums.retention_dropped_records += reading.progress.retention_dropped_records
     sums.expired_records += reading.progress.ttl_dropped_records

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.output import Output, enum_name, shown, shown_name, shown_time
 from quorumq.v1.queues_pb2 import MessageAccount, RemovalCause
 
@@ -11,12 +12,13 @@ from quorumq.v1.queues_pb2 import MessageAccount, RemovalCause
 _TERMS = (
     ("received", "received"),
     ("= acknowledged", "acknowledged"),
-    ("+ waiting", "waiting"),
-    ("+ in flight", "in_flight"),
+    ("+ backlog", "waiting"),
+    ("+ leased", "in_flight"),
     ("+ dead-lettered", "dead_lettered"),
     ("+ removed", "removed"),
 )
 _RARE_TERMS = (
+    ("+ waiting dead letters", "waiting_dead_letters"),
     ("UNACCOUNTED", "unaccounted"),
     ("(replayed)", "replayed"),
     ("(filtered out)", "filtered"),
@@ -46,6 +48,7 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
     balances = [
         {"subscription": name, "since": shown_time(account.since_ms)}
         | {key: getattr(account, key) for _, key in terms}
+        | {"in_flight": account.in_flight - account.waiting_dead_letters}
         for name, account in counted.items()
     ]
     output.items(balances, (*name_columns, *terms, ("since", "since")))
@@ -69,7 +72,7 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
     for name, account in counted.items():
         if account.waiting_dead_letters:
             print(
-                f"Dead letters waiting in {shown_name(shown(name))}:"
+                f"Dead letters waiting in {_shown_owner(name)}:"
                 f" {account.waiting_dead_letters:,},"
                 f" because {shown(account.dead_letter_wait_reason)}."
             )
@@ -77,6 +80,10 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
         print(f"{DISCARD_ADVICE}.")
     if late := [name for name, account in counted.items() if account.began_late]:
         print(
-            f"The counts of {shown_name(shown(late))} began at an upgrade or a salvage, and omit"
-            " the messages that had left by then."
+            f"The counts of {', '.join(map(_shown_owner, late))} began at an upgrade or a salvage,"
+            " and omit the messages that had left by then."
         )
+
+
+def _shown_owner(name: str) -> str:
+    return "the queue" if name == QUEUE_SUBSCRIPTION else shown_name(shown(name))

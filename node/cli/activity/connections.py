@@ -23,7 +23,7 @@ _COLUMNS = (
     ("client", "client"),
     ("state", "state"),
     ("consumes", "sources"),
-    ("held", "held_messages"),
+    ("leased", "held_messages"),
     ("in/s", "published"),
     ("out/s", "delivered"),
 )
@@ -32,14 +32,14 @@ _CONSUMER_COLUMNS = (
     ("kind", "kind"),
     ("consumes", "source"),
     ("prefetch", "prefetch"),
-    ("held", "held_messages"),
+    ("leased", "held_messages"),
 )
 _CHANNEL_COLUMNS = (
     ("channel", "number"),
     ("consumers", "consumer_count"),
     ("prefetch", "consumer_prefetch"),
     ("shared prefetch", "channel_prefetch"),
-    ("held", "held_messages"),
+    ("leased", "held_messages"),
     ("confirms", "is_confirming"),
     ("transactions", "is_transactional"),
 )

@@ -34,12 +34,12 @@ _COLUMNS = (
     ("topic", "topic"),
     ("subscription", "subscription"),
     ("in/s", "appended_per_s"),
-    ("done/s", "settled_per_s"),
+    ("out/s", "settled_per_s"),
     ("backlog", "backlog_records"),
-    ("held", "leased_records"),
+    ("leased", "leased_records"),
     ("oldest", "oldest_unsettled_ms"),
-    ("stored", "stored"),
-    ("no answer", "partitions_unknown"),
+    ("size", "stored"),
+    ("partitions unknown", "partitions_unknown"),
 )
 
 

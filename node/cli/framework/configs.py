@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
 from node.cli.framework.output import enum_name
+from node.cli.framework.quantities import is_unlimited
 from node.cli.framework.session import pairs_option, parse_pairs
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -86,6 +87,8 @@ def field_value(field: Any, text: str) -> int | str:
         if text.lower() not in _YES_OR_NO:
             raise click.BadParameter(f"{field.name} is yes or no, not {text!r}")
         return _YES_OR_NO[text.lower()]
+    if is_unlimited(field.name, text):
+        return 0
     words = field.name.split("_")
     if "bytes" in words:
         parser = parse_bytes

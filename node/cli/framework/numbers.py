@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
+from node.cli.framework.quantities import is_unlimited
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,6 +41,8 @@ class _IntegerWithUnit(click.IntRange):
     _parse: Callable[[str], int]
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if param is not None and is_unlimited(param.name, value):
+            value = 0
         try:
             number = int(value)
         except ValueError:

@@ -10,7 +10,7 @@ import base64
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
@@ -37,6 +37,12 @@ _NAME_ENDINGS = ("topic", "topics", "subscription", "subscriptions", "namespace"
 _TEXT_FIELDS = ("error", "progress", "last_refusal", "sources")
 # The `name` of an item with one of these fields is that of a topic or subscription.
 _STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
+# The API has several names for the backlog and for the leased messages. Tables have one for each.
+_FIELD_LABELS = {
+    "lag_records": "backlog_records",
+    "unacknowledged_messages": "leased_messages",
+    "held_messages": "leased_messages",
+}
 _FIGURE_WIDTH_MAX = 15  # A column up to this width is not folded onto further lines.
 _PIPE_WIDTH = 100_000
 _FOLDED_ROWS_MAX = 500  # Longer tables do without rich, which takes 2 ms for a row of ten columns.
@@ -192,9 +198,16 @@ class Output:
         else:
             # If an item has a time twice, as in `created_at_ms` and `created`, show only the text.
             keys = [key for key in item if _without_unit(key) not in item.keys() - {key}]
-            width = max(map(len, keys), default=0)
-            for key in keys:
-                print(f"{key:<{width}}  {shown_field(item, key)}")
+            labels = [_FIELD_LABELS.get(key, key) for key in keys]
+            width = max(map(len, labels), default=0)
+            for label, key in zip(labels, keys, strict=True):
+                print(f"{label:<{width}}  {shown_field(item, key)}")
+
+    def summary(self, item: Mapping[str, Any], keys: Collection[str]) -> None:
+        """Prints a single item. A table has only the fields in `keys`, and JSON has all."""
+        if self.form == "table":
+            item = {key: value for key, value in item.items() if key in keys}
+        self.one(item)
 
     def line(self, item: Mapping[str, Any]) -> None:
         print(json_line(item))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from node.cli.activity.accounts import cause_name
+from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.output import enum_name, shown, shown_bytes, shown_name, shown_time
 from node.cli.framework.quantities import shown_duration
 from quorumq.v1 import admin_pb2 as pb
@@ -88,6 +89,8 @@ def _origin(origin: pb.RecordOrigin) -> str:
     if not origin.topic:
         return kind
     position = f" {origin.partition}:{origin.offset}" if origin.HasField("offset") else ""
+    if origin.subscription == QUEUE_SUBSCRIPTION:
+        return f"{kind} of queue {shown(origin.topic)}{position}"
     subscription = f", subscription {shown(origin.subscription)}" if origin.subscription else ""
     return f"{kind} of {shown(origin.topic)}{position}{subscription}"
 
@@ -101,7 +104,8 @@ def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> 
     redrives = len(subscription.deliveries) - 1
     noun = "redrives" if redrives > 1 else "redrive"
     after = f", after {redrives} {noun}" if redrives else ""
-    yield f"  {shown_name(subscription.name)} ({kind}): {state}{after}"
+    name = trace.topic if subscription.name == QUEUE_SUBSCRIPTION else subscription.name
+    yield f"  {shown_name(name)} ({kind}): {state}{after}"
     for number, delivery in enumerate(subscription.deliveries):
         if number:
             at = f"{shown_time(delivery.append_time_ms)}  " if delivery.append_time_ms else ""

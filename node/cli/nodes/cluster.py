@@ -17,6 +17,7 @@ from node.cli.activity.accounts import DISCARD_ADVICE
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.labels import subscription_label
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
 from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import (
@@ -107,7 +108,7 @@ def status(workers: bool) -> None:
         {
             "cluster": cluster.cluster_id,
             "controller": f"node {controller}",
-            **as_dict(cluster.counts),
+            **_shown_counts(cluster.counts),
         }
     )
     protocols = sorted({name for node in cluster.nodes for name in node.protocol_endpoints})
@@ -128,6 +129,13 @@ def status(workers: bool) -> None:
     if workers:
         table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
     transfers.show_transfers(cluster)
+
+
+def _shown_counts(counts: pb.ClusterCounts) -> dict[str, Any]:
+    fields = as_dict(counts)
+    if internal := fields.pop("internal_partitions", 0):
+        fields["partitions"] = f"{counts.partitions - internal:,} (and {internal:,} internal)"
+    return fields
 
 
 @command.command("health")
@@ -160,16 +168,24 @@ def health(strict: bool, production: bool) -> int:
     warnings = warnings_of(cluster) + of_resources
     if production:
         warnings += production_warnings(cluster)
+    fails_on_warnings = (strict or production) and bool(warnings)
     output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
         output.one({**verdict, "seen_by": seen_by})
     else:
-        print("\n".join([f"as node {seen_by} sees it:", *problems]) if problems else "healthy")
+        if problems:
+            print(f"as node {seen_by} sees it:", *problems, sep="\n")
+        elif fails_on_warnings:
+            flag = "--production" if production else "--strict"
+            count = "1 warning" if len(warnings) == 1 else f"{len(warnings):,} warnings"
+            print(f"healthy, but {flag} fails because of {count}")
+        else:
+            print("healthy")
         sys.stdout.flush()
         for warning in warnings:
             failures.warn(warning)
-    return failures.OTHER if problems or ((strict or production) and warnings) else failures.OK
+    return failures.OTHER if problems or fails_on_warnings else failures.OK
 
 
 async def resource_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
@@ -208,20 +224,20 @@ async def dead_letter_warnings(client: Client) -> list[str]:
     warnings = []
     for one in lacking[:_QUEUE_WARNINGS_MAX]:
         target = f"topic {one.dead_letter_topic}" if one.dead_letter_topic else "exchange"
-        text = f"the dead-letter {target} of subscription {one.name} of {one.topic} does not exist"
-        warnings.append(shown(readable(text)))
+        source = subscription_label(one.topic, one.name, one.known_as)
+        warnings.append(shown(readable(f"the dead-letter {target} of {source} does not exist")))
     if more := len(lacking) - len(warnings):
-        warnings.append(f"at least {more:,} more subscriptions lack their dead-letter target")
+        warnings.append(f"at least {more:,} more queues lack their dead-letter target")
     waiting = [
         one
         for one in statistics.subscriptions
         if one.dead_letter_wait_reason and not one.lacks_dead_letter_target
     ]
     for one in waiting[:_QUEUE_WARNINGS_MAX]:
-        text = f"the dead letters of subscription {one.name} of {one.topic} wait"
+        text = f"the dead letters of {subscription_label(one.topic, one.name, one.known_as)} wait"
         warnings.append(shown(readable(f"{text}: {one.dead_letter_wait_reason}")))
     if more := len(waiting[_QUEUE_WARNINGS_MAX:]):
-        warnings.append(f"the dead letters of at least {more:,} more subscriptions wait")
+        warnings.append(f"the dead letters of at least {more:,} more queues wait")
     if any(one.dead_letter_wait_reason for one in statistics.subscriptions):
         warnings.append(DISCARD_ADVICE)
     return warnings
@@ -283,7 +299,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     for node in cluster.nodes:
         occupant = _occupant_problem(node)
         if node.state == pb.NODE_STATE_DEAD:
-            problems.append(f"node {node.node_id} is dead: silent for {node.silent_ms // 1000} s")
+            problems.append(f"node {node.node_id} is down: silent for {node.silent_ms // 1000} s")
         elif node.connection_trouble and not occupant:
             problems.append(
                 f"node {node.node_id} gets nothing: it cannot be reached at {node.peer_endpoint}"

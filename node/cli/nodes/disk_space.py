@@ -14,6 +14,7 @@ from heapq import nlargest
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
+from node.cli.framework.labels import subscription_label
 from node.cli.framework.output import shown, shown_bytes
 from node.cli.framework.quantities import shown_duration
 from node.store.metadata.topics.model import RETAINED_TOPIC, SESSION_QUEUE_PREFIX
@@ -141,7 +142,7 @@ def _obstacles(
         if one.dead_letter_wait_reason:
             yield (
                 f"{name} keeps its records from the first waiting dead letter of"
-                f" {_shown(one.name)} on; `{_purge_command(one)} --dead-letters` discards those"
+                f" {_label(one)} on; `{_purge_command(one)} --dead-letters` discards those"
             )
 
 
@@ -173,8 +174,8 @@ def _remedies(
     holders = [one for one in subscriptions if _keeps_records(topic.config, one)]
     for one in nlargest(_LARGEST_TOPICS, filter(_unsettled, holders), key=_unsettled):
         yield (
-            f"{name} keeps {_unsettled(one):,} records for its subscription {_shown(one.name)},"
-            f" whose consumers hold {one.leased_records:,}; `{_purge_command(one)}` discards them"
+            f"{_label(one)} keeps a backlog of {one.backlog_records:,} and"
+            f" {one.leased_records:,} leased records; `{_purge_command(one)}` discards them"
         )
 
 
@@ -187,6 +188,10 @@ def _keeps_records(config: pb.TopicConfig, subscription: pb.SubscriptionStatisti
 
 def _unsettled(subscription: pb.SubscriptionStatistics) -> int:
     return subscription.backlog_records + subscription.leased_records
+
+
+def _label(subscription: pb.SubscriptionStatistics) -> str:
+    return subscription_label(subscription.topic, subscription.name, subscription.known_as)
 
 
 def _purge_command(subscription: pb.SubscriptionStatistics) -> str:

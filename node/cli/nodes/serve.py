@@ -69,7 +69,8 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     Exit codes: 0 stopped by a signal, 2 invalid configuration, 10 port in use, 11 data directory of
     another or removed node or of another cluster, 12 unsupported data format, 13 disk full, 14 data
     directory in use, 15 data directory unusable, 16 storage failure while running, 17 version
-    incompatible with the cluster, 18 listen address unavailable, 1 other failure.
+    incompatible with the cluster, 18 listen address unavailable, 19 encryption_key_command failed,
+    1 other failure.
     """
     signals.ignore_sighup()
     near_misses = list(near_miss_warnings(os.environ))

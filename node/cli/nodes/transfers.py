@@ -10,7 +10,7 @@ import click
 from node.cli.framework import option
 from node.cli.framework.numbers import ByteRate
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, table
-from node.cli.framework.quantities import shown_duration, shown_quantity
+from node.cli.framework.quantities import UNLIMITED, shown_duration, shown_quantity
 from node.cli.framework.session import current_output, run
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
@@ -111,4 +111,4 @@ def _own_limits(cluster: pb.GetClusterResponse) -> str:
 
 
 def _limit(bytes_per_s: int) -> str:
-    return (bytes_per_s and shown_quantity("bytes_per_s", bytes_per_s)) or "none"
+    return (bytes_per_s and shown_quantity("bytes_per_s", bytes_per_s)) or UNLIMITED

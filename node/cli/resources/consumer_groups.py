@@ -20,7 +20,7 @@ _LIST_COLUMNS = (
     ("group", "name"),
     ("state", "state"),
     ("members", "member_count"),
-    ("lag", "lag_records"),
+    ("backlog", "lag_records"),
     ("topics", "topics"),
     ("type", "type"),
 )
@@ -36,7 +36,7 @@ _PARTITION_COLUMNS = (
     ("partition", "partition"),
     ("position", "ack_floor"),
     ("end", "next_offset"),
-    ("lag", "backlog_records"),
+    ("backlog", "backlog_records"),
     ("oldest", "oldest_unsettled_ms"),
     ("member", "session_id"),
     ("error", "error"),
@@ -46,7 +46,7 @@ _SHARE_COLUMNS = (
     ("partition", "partition"),
     ("start", "ack_floor"),
     ("end", "next_offset"),
-    ("waiting", "backlog_records"),
+    ("backlog", "backlog_records"),
     ("leased", "leased_records"),
     ("to dead letters", "dead_lettering_records"),
     ("oldest", "oldest_unsettled_ms"),
@@ -63,9 +63,10 @@ def command() -> None:
 @command.command("list")
 @option.text("--contains", help="List only names that contain this text.")
 def list_groups(contains: str) -> None:
-    """List groups with their type, members and lag.
+    """List groups with their type, members and backlog.
 
-    The lag comes from a sample that is up to 30 seconds old, and is - if it is not known.
+    The backlog is the figure that Kafka's tools report, so that of a share group includes its
+    leased records. It comes from a sample that is up to 30 seconds old, and is - if not known.
     """
     found = run(
         lambda client: client.admin.list_consumer_groups(name_contains=contains, with_lag=True)
@@ -76,7 +77,7 @@ def list_groups(contains: str) -> None:
 @command.command("describe")
 @click.argument("group", shell_complete=complete_group)
 def describe(group: str) -> None:
-    """Show the members of a group, and its position and lag in each partition."""
+    """Show the members of a group, and its position and backlog in each partition."""
     described = run(lambda client: client.admin.describe_consumer_group(group))
     output = current_output()
     if output.form != "table":

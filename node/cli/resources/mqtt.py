@@ -23,8 +23,8 @@ _SESSION_COLUMNS = (
     ("client id", "client_id"),
     ("state", "state"),
     ("user", "user"),
-    ("ready", "ready_messages"),
-    ("unacked", "unacknowledged_messages"),
+    ("backlog", "ready_messages"),
+    ("leased", "unacknowledged_messages"),
     ("dropped", "dropped_messages"),
     ("expired", "expired_messages"),
     ("expires", "expires_at_ms"),
@@ -93,7 +93,9 @@ def describe_session(client_id: str, namespace: str) -> None:
         output.one(as_dict(session))
         return
     row = _session_row(session)
-    output.one({name: row[name] for name in row if name not in ("subscriptions", "filters")})
+    labels = {"ready_messages": "backlog_messages"}
+    names = [name for name in row if name not in ("subscriptions", "filters")]
+    output.one({labels.get(name, name): row[name] for name in names})
     output.items(row["subscriptions"], _SUBSCRIPTION_COLUMNS)
 
 

@@ -37,7 +37,7 @@ _COLUMNS = (
     ("namespace", "namespace"),
     ("queue", "name"),
     ("ready", "ready_messages"),
-    ("unacknowledged", "unacknowledged_messages"),
+    ("leased", "unacknowledged_messages"),
     ("delayed", "delayed_messages"),
     ("refused", "refused_messages"),
     ("consumers", "consumers"),
@@ -199,7 +199,7 @@ def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) ->
             name, config=config, policy=overrides, **placement
         )
     )
-    _show(declared.queue, EffectiveSettings())
+    _show_declared(declared.queue)
     warn_if_placed_otherwise(placement["placement"], declared.queue.shared)
     if config.dead_letter_strategy:
         settings = run(
@@ -218,7 +218,11 @@ def create(name: str, policy: tuple[str, ...], no_policy: bool, **given: Any) ->
 @limit_option
 @sort_option
 def list_queues(contains: str, limit: int, order: ListOrder | None, **scope: Any) -> None:
-    """List queues with their sizes and their numbers of messages and consumers."""
+    """List queues with their sizes and their numbers of messages and consumers.
+
+    A queue's backlog consists of its ready and its delayed messages. A leased message has been
+    delivered and is not acknowledged yet.
+    """
     figures = ListFigures()
 
     async def work(client: Client) -> list[pb.QueueInfo]:
@@ -281,7 +285,7 @@ def describe(name: str, namespace: str) -> None:
 @option.flag("--dead-letters", help="Discard only the dead letters that wait for a destination.")
 @yes_option
 def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
-    """Discard the ready messages of a queue. Unacknowledged ones stay."""
+    """Discard the ready messages of a queue. Leased ones stay."""
 
     async def count(client: Client) -> int | None:
         queue = await client.routing.get_queue(name, namespace=given["namespace"])
@@ -343,6 +347,21 @@ def _suggesting_force() -> Iterator[None]:
             raise
         text = f"{failure.message}: it belongs to a connection. Use --force to proceed anyway"
         raise failures.CommandFailed(failure.reason, text) from failure
+
+
+def _show_declared(queue: pb.QueueInfo) -> None:
+    """A table has the settings, without the counts and the topic that `describe` adds."""
+    output = current_output()
+    shown = as_dict(queue)
+    if output.form != "table":
+        output.one(shown)
+        return
+    placement = "SHARED" if queue.shared else "DEDICATED"
+    policies = {key: shown[key] for _, key in _POLICY_COLUMNS if shown[key]}
+    if own_policy := _without_defaults(shown.get("policy", {})):
+        policies["policy"] = own_policy
+    identity = {"name": queue.name, "namespace": queue.namespace, "placement": placement}
+    output.one(identity | _without_defaults(as_dict(queue.config)) | policies)
 
 
 def _show(queue: pb.QueueInfo, effective: EffectiveSettings) -> None:

@@ -15,6 +15,7 @@ from node.cli.framework import failures, option
 from node.cli.framework.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.labels import subscription_label
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
@@ -36,6 +37,8 @@ _LIST_COLUMNS = (
     ("topic size", "stored_bytes"),
     BACKLOG_COLUMN,
 )
+# After a change, a table has these and the settings that were given. `describe` has all.
+_MAIN_FIELDS = ("topic", "name", "kind", "lease_ms", "failed_attempts_max", "dead_letter_topic")
 PARTITION_COLUMNS = (
     ("partition", "partition"),
     ("backlog", "backlog_records"),
@@ -72,7 +75,7 @@ _with_settings = options(
     ),
     click.option(
         "--failed-attempts-max",
-        type=int,
+        metavar="COUNT",
         help="Failed attempts after which a record is dead-lettered, or discarded if there is no"
         " dead-letter topic. 0 means unlimited. Default: 20 with a dead-letter topic,"
         " otherwise 0.",
@@ -136,7 +139,7 @@ def create(
         await _check_dead_letter_topic(client, wanted)
         return created
 
-    current_output().one(_subscription_dict(change(work)))
+    current_output().summary(_subscription_dict(change(work)), (*_MAIN_FIELDS, *wanted))
 
 
 @command.command("list")
@@ -200,7 +203,7 @@ def alter(
         await _check_dead_letter_topic(client, wanted)
         return altered
 
-    current_output().one(_subscription_dict(change(work)))
+    current_output().summary(_subscription_dict(change(work)), (*_MAIN_FIELDS, *wanted, *reset))
 
 
 class SeekCommand(click.Command):
@@ -256,14 +259,14 @@ def purge(topic: str, subscription: str, yes: bool, dead_letters: bool, **given:
     if dead_letters:
         if given["partitions"]:
             raise click.UsageError("--dead-letters applies to all partitions")
-        question = f"Discard the waiting dead letters of {subscription} in {topic}?"
+        question = f"Discard the waiting dead letters of {subscription_label(topic, subscription)}?"
         confirm(yes, "purging a subscription", question, count_now)
         count = change(
             lambda client: client.admin.discard_waiting_dead_letters(topic, subscription)
         )
         current_output().one({"purged_records": count})
         return
-    question = f"Skip all that {subscription} has not settled of {topic}?"
+    question = f"Skip all that {subscription_label(topic, subscription)} has not settled?"
     confirm(yes, "purging a subscription", question, count_now)
     purged = change(lambda client: client.admin.purge(topic, subscription, **given))
     current_output().one({"purged_records": purged})

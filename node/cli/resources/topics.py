@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import click
@@ -17,7 +17,7 @@ from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.nodes.disk_space import warn_of_obstacles
-from node.cli.resources.effective_settings import describe_with_settings
+from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFigures, sort_option
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
 from quorumq import Client
@@ -37,6 +37,11 @@ _LIST_COLUMNS = (
     BACKLOG_COLUMN,
 )
 READ_ONLY_COLUMNS = (("read-only", "read_only_reason"),)
+# After a change, a table has these and the settings that were given. `describe` has all.
+_MAIN_FIELDS = (
+    *("name", "partitions", "replication_factor", "pending_replication_factor", "placement"),
+    *("retention_bytes", "retention_ms", "record_bytes_max", "read_only_reason", "operation_id"),
+)
 _PARTITION_HEADINGS = (
     *("partition", "leader", "replicas (* in sync, ~ learner)"),
     *("earliest", "latest", "records", "size", "producers", "error"),
@@ -103,8 +108,12 @@ def command() -> None:
 def create(name: str, more: tuple[str, ...], **given: Any) -> None:
     """Create a topic. Succeeds if an identical topic already exists."""
     wanted = settings_given(pb.TopicConfig, more, given)
-    topic = change(lambda client: client.admin.create_topic(name, config=pb.TopicConfig(**wanted)))
-    current_output().one(_topic_dict(topic))
+    config = pb.TopicConfig(**wanted)
+    topic, effective = describe_with_settings(
+        lambda client: client.admin.create_topic(name, config=config), changes=True, topic=name
+    )
+    _show_changed(_topic_dict(topic), effective, wanted)
+    effective.warn_if_overridden(wanted)
     warn_if_placed_otherwise(given["placement"], topic.config.placement == pb.PLACEMENT_SHARED)
     factor = topic.config.replication_factor
     if pending := topic.pending_replication_factor:
@@ -117,6 +126,21 @@ def create(name: str, more: tuple[str, ...], **given: Any) -> None:
             f"a majority of the replicas must be up, so {factor} survive no more failures than"
             f" {factor - 1}"
         )
+
+
+def _show_changed(
+    topic: dict[str, Any], effective: EffectiveSettings, changed: Iterable[str]
+) -> None:
+    """A table has the retention that applies, which may be a policy's, or none at all."""
+    output = current_output()
+    if output.form == "table" and effective.response is not None:
+        settings = effective.response.settings
+        retention = {
+            "retention_ms": settings.retention_ms,
+            "retention_bytes": settings.retention_bytes,
+        }
+        topic = topic | retention
+    output.summary(topic, (*_MAIN_FIELDS, *changed))
 
 
 def warn_if_placed_otherwise(wanted: str | None, is_shared: bool) -> None:
@@ -234,7 +258,7 @@ def alter(name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any
     shown = _topic_dict(altered.topic)
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
-    current_output().one(shown)
+    _show_changed(shown, effective, (*wanted, *reset))
     _warn_about_compaction(altered.topic.config, wanted)
     effective.warn_if_overridden(wanted)
 
@@ -261,7 +285,7 @@ def activate(name: str) -> None:
     those that it has held back, and wildcards match it.
     """
     topic = change(lambda client: client.admin.activate_topic(name))
-    current_output().one(_topic_dict(topic))
+    current_output().summary(_topic_dict(topic), _MAIN_FIELDS)
 
 
 @command.command("delete")

@@ -61,6 +61,7 @@ class SubscriptionReading:
     owners: tuple[str, ...] = ()  # the session or the Kafka members that consume a stream
     members: int = 0  # of a Kafka group that the catalog stores; only partition 0 has them
     is_polled: bool = False
+    is_redis_group: bool = False
     given_up_records: int = 0
     failing_records: int = 0
 
@@ -146,6 +147,7 @@ def _read_subscription(
     if (queue := machine.queues.get(known_id)) is not None:
         reading.consumers = consumers_of(local, queue)
         reading.is_polled = local.pulls.is_polled(known_id)
+        reading.is_redis_group = queue.group is not None
         reading.given_up_records = queue.dead_letters.given_up_records
         return reading, queue
     if (owner := machine.positions.owners.get(known_id)) is not None:

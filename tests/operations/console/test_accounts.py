@@ -33,7 +33,7 @@ async def test_the_command_line_names_the_cause(cluster):
         assert re.search(r" 50 +0 +0 +0 +0 +50 ", printed), printed
         assert re.search(r"TTL +removed +50 +\d{4}-", printed), printed
     traced = (await quorumq(cluster, "trace", "brief", "0:3")).out
-    assert "queue (queue): removed (TTL)" in traced
+    assert "default/brief (queue): removed (TTL)" in traced
     assert "audit (stream): removed (seek)" in traced
 
 
@@ -46,7 +46,7 @@ async def test_the_console_leads_from_the_list_to_the_cause(console):
     await console.photograph("accounts")
     await console.open("subscriptions")
     await console.follow("audit")
-    await expect(account).to_contain_text(re.compile(r"43 waiting.*Seek\s*7\s*Removed"))
+    await expect(account).to_contain_text(re.compile(r"43 backlog.*Seek\s*7\s*Removed"))
 
 
 async def test_waiting_dead_letters_are_explained_and_discarded(cluster, console, client):
@@ -64,6 +64,7 @@ async def test_waiting_dead_letters_are_explained_and_discarded(cluster, console
     await console.open("queues")
     await console.follow("jobs")
     await console.shows("3 dead letters cannot leave")
+    await console.shows("0 backlog + 0 leased + 3 waiting dead letters")
     await console.photograph("waiting-letters")
     assert "purge NAME --dead-letters" in (await quorumq(cluster, "queue", "describe", "jobs")).out
     assert "have yet to reach" in (await quorumq(cluster, "queue", "delete", "failed", "--yes")).err
@@ -76,12 +77,15 @@ async def test_waiting_dead_letters_are_explained_and_discarded(cluster, console
 async def test_a_full_disk_names_the_queue_to_purge(cluster, console, client):
     await client.routing.declare_queue("abandoned")
     await client.send("abandoned", os.urandom(512 << 10))
+    await client.admin.create_topic("mqtt.retained")
+    await client.send("mqtt.retained", os.urandom(256 << 10))
     await cluster.stop_node(1)
     cluster.nodes[1].settings["disk_free_bytes_min"] = 1 << 50
     await cluster.restart(1)
     await console.open("")
     await console.shows("Node 1 rejects records because its disk is full")
     await console.shows("abandoned holds 512 KiB")
+    await console.shows("mqtt.retained holds 256 KiB. It has the retained MQTT messages")
     await console.photograph("full-disk")
     await console.open("queues")
     await console.follow("abandoned")

@@ -38,7 +38,7 @@ async def test_a_failed_job_is_found_redriven_and_completed(console, client):
     async with client.consumer("invoices", "workers") as consumer:
         record = await anext(consumer)
         assert record.key == b"job-2"
-        await expect(timeline).to_contain_text("Being processed")
+        await expect(timeline).to_contain_text("Leased")
         record.ack()
     await expect(timeline.get_by_role("listitem")).to_contain_text([*steps, "Settled"])
 

@@ -30,4 +30,4 @@ async def test_figures_without_a_leader_are_unknown(console, client, cluster):
         await expect(table).to_contain_text("Unknown")
         await expect(table).not_to_contain_text("0 B")
     await console.follow("mail:outbound")
-    await expect(tile("Ready")).to_have_text("Unknown")
+    await expect(tile("Backlog")).to_have_text("Unknown")

@@ -38,9 +38,7 @@ async def test_routed_letters_are_listed_explained_and_redriven(console, cluster
         ("default/jobs", "rejected", "job-2"),
     ]
     await console.open("dead-letters")
-    await expect(console.row("Dead-letter topics", "parked")).to_contain_text(
-        "A dead-letter exchange2"
-    )
+    await expect(console.row("Dead-letter topics", "parked")).to_contain_text("jobs2")
     await console.shows("Expired or delayed")
     await console.follow("parked", console.main)
     await console.follow("rejected", console.main)

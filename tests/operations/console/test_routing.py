@@ -13,6 +13,7 @@ from confluent_kafka import Consumer, ShareConsumer, TopicPartition
 from playwright.async_api import expect
 
 from node.cli.definitions.source import DefinitionsSource
+from node.store.metadata.topics.names import escape
 from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.timeout(300)
@@ -143,6 +144,8 @@ async def test_a_consumer_group_is_found_and_moved_to_an_offset(console, client,
     await console.open("groups")
     await expect(console.row("Consumer groups", name).get_by_role("cell").nth(1)).to_have_text("4")
     await console.photograph("groups")
+    await console.open("subscriptions/invoices/" + escape(name))
+    await console.shows("Start a consumer, or delete the consumer group if")
     await jump(console, name, "Consumer group")
     await console.press("Seek")
     await console.dialog.get_by_label("Move to").select_option("offset")

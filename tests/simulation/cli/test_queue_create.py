@@ -25,7 +25,7 @@ def test_the_options_choose_the_partitions_of_the_topic(monkeypatch):
         return responses[0]
 
     monkeypatch.setattr(queues, "change", change)
-    monkeypatch.setattr(queues, "_show", lambda *_: None)
+    monkeypatch.setattr(queues, "_show_declared", lambda *_: None)
     arguments = ["create", "orders", "--partitions", "3", "--replication-factor", "1"]
     arguments += ["--dead-letter-exchange", "", "--dead-letter-routing-key", "ActiveMQ.DLQ"]
     assert CliRunner().invoke(queues.command, arguments, catch_exceptions=False).exit_code == 0

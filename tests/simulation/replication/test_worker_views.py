@@ -73,7 +73,7 @@ async def test_a_dead_worker_is_named_and_a_dead_node_is_one_problem(cluster: Si
     await asyncio.sleep(5)
     seen, counted, unlisted = await look(cluster)
     down, lacking = problems_of(seen)
-    assert down.startswith("node 3 is dead: silent for ")
+    assert down.startswith("node 3 is down: silent for ")
     assert lacking == "6 partitions lack a replica that is in sync, on node 3"
     assert [one.node_id for one in counted.unreachable_nodes] == [3]
     assert [(node_id, why[:6]) for node_id, why in unlisted] == [(3, "silent")]

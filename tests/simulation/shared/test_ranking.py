@@ -97,7 +97,7 @@ async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluste
         await asyncio.sleep(2)
         of_topic, of_exchange = await dead_letter_warnings(client)
         assert "topic default/failed of subscription q of default/jobs" in of_topic
-        assert "exchange of subscription queue of default/mail" in of_exchange
+        assert "exchange of queue default/mail" in of_exchange
         await client.policies.set_policy(
             "keep",
             pattern="^fine$",

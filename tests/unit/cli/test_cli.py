@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +30,14 @@ def run(capsys: Output, *arguments: str) -> tuple[int, str, str]:
     code = root.run(list(arguments))
     out, err = capsys.readouterr()
     return code, out, err
+
+
+def test_the_help_has_every_exit_code_of_the_manual(capsys: Output) -> None:
+    manual = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
+    documented = set(re.findall(r"^\| (\d+) \|", manual, re.MULTILINE))
+    _, out, _ = run(capsys, "--help")
+    assert {"7", "19", "130"} <= documented
+    assert set(re.findall(r"^ +(\d+)  ", out, re.MULTILINE)) == documented
 
 
 # --- exit codes -----------------------------------------------------------------------------------
@@ -56,8 +66,7 @@ def test_the_exit_codes_are_documented_where_a_person_looks(capsys: Output) -> N
     code, out, _ = run(capsys, "--help")
     assert code == failures.OK
     text = " ".join(out.split())
-    assert "0 success, 2 usage error, 3 not found, 4 rejected, 5 unavailable or timed out" in text
-    assert "6 outcome unknown" in text
+    assert "3 not found 4 rejected 5 unavailable or timed out 6 outcome unknown" in text
     for name in root.COMMANDS:
         assert f"\n  {name} " in out
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
+from node.cli.activity.accounts import show_accounts
 from node.cli.activity.lag import summed
 from node.cli.framework import failures
 from node.cli.framework.output import (
@@ -31,6 +32,7 @@ from node.cli.resources.topics import _print_partitions, partition_dicts, partit
 from quorumq import Header, Record, Time
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2
+from quorumq.v1.queues_pb2 import MessageAccount
 
 # --- lines ----------------------------------------------------------------------------------------
 
@@ -292,6 +294,22 @@ def test_a_partition_without_a_leader_does_not_look_empty() -> None:
     assert list(second) == ["partition", "replicas", "error"]
 
 
+def test_only_a_zero_that_removes_a_limit_reads_as_unlimited() -> None:
+    for name in "retention_ms", "retention_bytes", "failed_attempts_max", "channel_prefetch":
+        assert shown_field({name: 0}, name) == "unlimited"
+    for name in "length_max", "message_ttl_ms", "tombstone_retention_ms", "delivery_limit":
+        assert shown_field({name: 0}, name) == "0"
+
+
+def test_the_terms_of_an_account_add_up(capsys: pytest.CaptureFixture[str]) -> None:
+    account = MessageAccount(since_ms=1, received=9, waiting=4, in_flight=5, waiting_dead_letters=3)
+    show_accounts(Output("table"), {"queue": account})
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "+ backlog + leased + dead-lettered + removed + waiting dead letters" in printed
+    assert " 9 0 4 2 0 0 3 " in printed
+    assert "Dead letters waiting in the queue: 3" in printed
+
+
 # --- health ---------------------------------------------------------------------------------------
 
 
@@ -320,7 +338,7 @@ def test_what_is_not_healthy() -> None:
     cluster.nodes[2].out_of_sync_node_ids.append(1)
     assert problems_of(cluster) == [
         "the controller has no leader",
-        "node 1 is dead: silent for 12 s",
+        "node 1 is down: silent for 12 s",
         "node 2 refuses records: its disk has 1.0 MiB free",
         "node 3 gets nothing: it cannot be reached at c:9500 (UNREACHABLE: refused). Check its"
         " peer_advertise",

@@ -6,15 +6,18 @@ import sys
 
 import click
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from node.base.config.values import parse_duration_ms
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.readable_names import readable
+from node.cli.framework.configs import settings_given
 from node.cli.framework.given_names import acl_pattern, subscription_candidates, topic_candidates
+from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, shown_field
 from node.store.metadata.topics.names import escape
+from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.queues_pb2 import QueueConfig
 
 
 @pytest.mark.parametrize(
@@ -97,8 +100,18 @@ def test_tables_show_units_and_given_names(field, value, text):
 
 
 @given(st.integers(0, 10**12))
+@example(0)
 def test_a_shown_setting_can_be_typed_again(ms):
-    assert parse_duration_ms(0)(shown_field({"lease_ms": ms}, "lease_ms")) == ms
+    text = shown_field({"lease_ms": ms}, "lease_ms")
+    assert settings_given(SubscriptionConfig, (f"lease_ms={text}",), {}) == {"lease_ms": ms}
+    assert Milliseconds(0).convert(text, click.Option(["--lease-ms"]), None) == ms
+
+
+def test_unlimited_is_rejected_where_zero_is_the_strictest_limit():
+    with pytest.raises(click.BadParameter):
+        settings_given(QueueConfig, ("length_max=unlimited",), {})
+    with pytest.raises(click.BadParameter):
+        Milliseconds(0).convert("unlimited", click.Option(["--message-ttl-ms"]), None)
 
 
 def test_long_names_leave_the_figures_on_the_screen(capsys, monkeypatch):

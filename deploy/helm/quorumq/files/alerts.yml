@@ -187,7 +187,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} records of {{ $labels.topic }} wait for subscription {{ $labels.subscription }}, which has no consumer."
+          summary: "{{ $value | humanize }} records are in the backlog of {{ $labels.topic }} ({{ $labels.subscription }}), which has no consumer."
       - alert: QuorumqConsumersBehind
         # Where work takes longer, or records are delayed on purpose, it needs another limit.
         # MQTT sessions are left out, because they exist to wait for clients that are offline.
@@ -195,7 +195,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "A record of {{ $labels.topic }} waits for subscription {{ $labels.subscription }} for {{ $value | humanizeDuration }}: its consumers hang, fail or are too slow. `quorumq session list` shows who holds how many, `quorumq record browse` which fail."
+          summary: "A record has been unsettled in {{ $labels.topic }} ({{ $labels.subscription }}) for {{ $value | humanizeDuration }}: its consumers hang, fail or are too slow. `quorumq session list` shows who holds how many, `quorumq record browse` which fail."
       - alert: QuorumqTransactionStalls
         # The default timeout is 60 s. Where transactions are meant to stay open longer, as Flink's do between checkpoints, it needs another limit.
         expr: max by (job, topic) (quorumq_topic_oldest_transaction_seconds) > 120
@@ -214,7 +214,7 @@ groups:
         expr: round(sum by (job) ((increase(quorumq_plain_dead_letters_total[1h]) + increase(quorumq_routed_dead_letters_total[1h])) or increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "Subscriptions gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back. A queue without a dead-letter topic has discarded them."
+          summary: "Queues gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back. A queue without a dead-letter topic has discarded them."
       - alert: QuorumqDeadLettersLost
         expr: round(sum by (job) (increase(quorumq_lost_dead_letters_total[1h]))) > 0
         labels: {severity: ticket}
@@ -226,28 +226,28 @@ groups:
         expr: count by (job) (increase(quorumq_retention_dropped_records_total[5m]) > 0 or (quorumq_retention_dropped_records_total > 0) != last_over_time(quorumq_retention_dropped_records_total[1d] offset 5m))
         labels: {severity: page}
         annotations:
-          summary: "Retention is removing unsettled records. `quorumq lag` shows the subscription: raise its topic's retention, or add consumers."
+          summary: "Retention is removing unsettled records. `quorumq lag` shows where: raise its topic's retention, or add consumers."
       - alert: QuorumqRecordsLostToRetention
         expr: round(sum by (job) (increase(quorumq_retention_dropped_records_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} unsettled records were removed by retention within an hour. `quorumq lag` shows the subscription."
+          summary: "{{ $value | humanize }} unsettled records were removed by retention within an hour. `quorumq lag` shows where."
       - alert: QuorumqRecordsExpire
         expr: round(sum by (job) (increase(quorumq_ttl_discarded_records_total[1h]) or increase(quorumq_ttl_dropped_records_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} unprocessed records expired and were discarded within an hour. `quorumq lag` shows the subscription."
+          summary: "{{ $value | humanize }} unprocessed records expired and were discarded within an hour. `quorumq lag` shows where."
       - alert: QuorumqAttemptLimitReached
         expr: round(sum by (job) (increase(quorumq_attempt_limit_dropped_records_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} records reached their attempt limit within an hour. `quorumq lag` shows the subscription."
+          summary: "{{ $value | humanize }} records reached their attempt limit within an hour. `quorumq lag` shows where."
       - alert: QuorumqDeadLettersWait
         expr: sum by (job, topic, subscription) (quorumq_subscription_dead_lettering_records) > 0 unless on (job, topic, subscription) quorumq_subscription_passive
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} can not be stored: the dead-letter topic of subscription {{ $labels.subscription }} is missing or full, or a queue behind its dead-letter exchange is unavailable."
+          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} ({{ $labels.subscription }}) can not be stored: its dead-letter topic is missing or full, or a queue behind its dead-letter exchange is unavailable."
       - alert: QuorumqScheduleOverdue
         expr: max by (job) (quorumq_schedule_overdue_seconds) > 60
         for: 5m

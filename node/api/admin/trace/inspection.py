@@ -96,7 +96,9 @@ class Inspection:
             inspected.delivery.append_time_ms = response.append_time_ms
             row = self._catalog.subscription_by_id(subscription_id)
             if row is None:
-                inspected.delivery.notes.append("The subscription was just created or deleted.")
+                inspected.delivery.notes.append(
+                    "The queue or subscription was just created or deleted."
+                )
             elif is_aborted:
                 inspected.delivery.state = pb.TRACE_STATE_ABORTED
             else:
@@ -209,7 +211,7 @@ class Inspection:
         elif row.kind is SubscriptionKind.STREAM:
             self._inspect_stream(delivery, known_id, member_id)
         elif queue is None:
-            delivery.notes.append("The subscription has not started in this partition yet.")
+            delivery.notes.append("Delivery has not started in this partition yet.")
         elif self.offset in queue.cancelled:
             delivery.state = pb.TRACE_STATE_SETTLED
             if explain_removal(delivery, queue.account) is None:

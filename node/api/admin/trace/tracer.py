@@ -345,7 +345,7 @@ class Tracer:
         if rules is not None and rules.dead_letter_exchange is not None:
             delivery.notes.append("It is on its way through the queue's dead-letter exchange.")
         elif not name:
-            delivery.notes.append("The subscription has no dead-letter topic and will drop it.")
+            delivery.notes.append("The queue has no dead-letter topic and will drop it.")
         elif target is None or self._router.lacks_leader(
             target, partition % target.initial_partitions
         ):

@@ -8,7 +8,7 @@ import { plural } from "../lib/format.js";
 export function deleteSession({ namespace, client_id, ready_messages }) {
   openForm({
     title: `Delete the session of ${client_id}`,
-    explanation: `This discards its subscriptions and ${plural(ready_messages, "waiting message")}, and disconnects the client.`,
+    explanation: `This discards its subscriptions and its backlog of ${plural(ready_messages, "message")}, and disconnects the client.`,
     submit: "Delete session",
     danger: true,
     async run() {

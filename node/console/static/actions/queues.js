@@ -158,7 +158,7 @@ export function purgeQueue({ name, namespace, topic, ready_messages: ready }) {
   const what = ready === undefined ? "the ready messages" : plural(ready, "ready message");
   openForm({
     title: `Purge ${name}`,
-    explanation: `This discards ${what} for good. Unacknowledged ones stay.`,
+    explanation: `This discards ${what} for good. Leased ones stay.`,
     confirmName: name,
     submit: "Purge",
     danger: true,

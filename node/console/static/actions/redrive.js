@@ -45,7 +45,7 @@ function wording(discard, what, { source_topic, source_subscription }) {
   const submit = discard ? "Discard" : "Redrive";
   const explanation = discard
     ? "Discarded dead letters are deleted without being processed. This cannot be undone."
-    : `Redriven records return to ${subscriptionLabel(source_topic, source_subscription)} with their attempts reset. Other subscriptions do not see them again.`;
+    : `Redriven records return to ${subscriptionLabel(source_topic, source_subscription)} with their attempts reset. Other consumers of the topic do not see them again.`;
   return { title: `${submit} ${what}`, submit, explanation, danger: discard };
 }
 

@@ -28,6 +28,7 @@ const QUEUE_FIELDS = [
     label: "Attempt limit",
     type: "integer",
     placeholder: "20 with a dead-letter topic",
+    zero: "No limit",
     help: "Failures before a record is given up. 0 retries forever.",
   },
   {
@@ -161,7 +162,7 @@ export const SUBSCRIPTION_FIELDS = [
     label: "Idle expiry",
     type: "duration",
     placeholder: "Never",
-    help: "An unused subscription is deleted after this time.",
+    help: "It is deleted after this time without use.",
     advanced: true,
   },
 ];

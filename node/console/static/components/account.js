@@ -18,7 +18,7 @@ const CAUSES = {
   REMOVAL_CAUSE_REJECTION: ["Rejection", "A consumer rejected them."],
   REMOVAL_CAUSE_RETENTION: ["Retention", "The topic deleted them before they were processed."],
   REMOVAL_CAUSE_PURGE: ["Purge", "The queue or its topic was purged."],
-  REMOVAL_CAUSE_SEEK: ["Seek", "The subscription was moved past them."],
+  REMOVAL_CAUSE_SEEK: ["Seek", "A seek skipped them."],
   REMOVAL_CAUSE_CANCELLATION: ["Cancellation", "A client cancelled or deleted them."],
   REMOVAL_CAUSE_DAMAGE: ["Damage", "They could not be read from a damaged disk."],
   REMOVAL_CAUSE_COMPACTION: ["Compaction", "Newer records of their keys replaced them."],
@@ -33,10 +33,12 @@ export const causeLabel = (cause) => CAUSES[cause]?.[0] ?? enumLabel(String(caus
  * @param {string} subscription It is empty for an exclusive queue. */
 export function accountCard(account, topic, subscription) {
   if (!account) return undefined;
+  const letters = account.waiting_dead_letters ?? 0;
   const terms = [
     `${count(account.acknowledged)} acknowledged`,
-    `${count(account.waiting)} waiting`,
-    `${count(account.in_flight)} in flight`,
+    `${count(account.waiting)} backlog`,
+    `${count(account.in_flight - letters)} leased`,
+    ...(letters ? [plural(letters, "waiting dead letter")] : []),
     `${count(account.dead_lettered)} dead-lettered`,
     `${count(account.removed)} removed`,
   ];

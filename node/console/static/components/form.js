@@ -19,6 +19,7 @@ import { toast } from "./toasts.js";
  * @property {Record<string, string>} [options] The label of each value to choose from.
  * @property {string} [help]
  * @property {string} [placeholder]
+ * @property {string} [zero] What an integer of 0 means, if it is not to be read as a number.
  * @property {boolean} [required]
  * @property {boolean} [advanced] Hidden until the user asks for more settings.
  * @property {(inputs: Values) => boolean} [applies] Decides from the other inputs to show it. */

@@ -25,7 +25,7 @@ import { badge, card, code, link } from "./page.js";
 const STATES = {
   TRACE_STATE_UNSPECIFIED: ["neutral", "Unknown", ""],
   TRACE_STATE_WAITING: ["warning", "Waiting", ""],
-  TRACE_STATE_LEASED: ["info", "Being processed", ""],
+  TRACE_STATE_LEASED: ["info", "Leased", ""],
   TRACE_STATE_DEAD_LETTERING: [
     "critical",
     "Given up",
@@ -35,13 +35,9 @@ const STATES = {
   TRACE_STATE_REDRIVEN: ["info", "Redriven", ""],
   TRACE_STATE_SETTLED: ["good", "Settled", "The queue has finished with it."],
   TRACE_STATE_PASSED: ["good", "Consumed", "The committed position has passed it."],
-  TRACE_STATE_FILTERED_OUT: ["neutral", "Filtered out", "The subscription's filter excludes it."],
-  TRACE_STATE_NOT_ADDRESSED: [
-    "neutral",
-    "Not addressed",
-    "It was redriven to another subscription.",
-  ],
-  TRACE_STATE_BEFORE_START: ["neutral", "Before the start", "The subscription started after it."],
+  TRACE_STATE_FILTERED_OUT: ["neutral", "Filtered out", "The filter excludes it."],
+  TRACE_STATE_NOT_ADDRESSED: ["neutral", "Not addressed", "It was redriven to another queue."],
+  TRACE_STATE_BEFORE_START: ["neutral", "Before the start", "Delivery started after it."],
   TRACE_STATE_DELETED: ["neutral", "Deleted", "The record is no longer stored."],
   TRACE_STATE_ABORTED: [
     "neutral",

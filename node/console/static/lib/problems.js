@@ -10,6 +10,7 @@ import {
   size,
   subscriptionLabel,
 } from "./format.js";
+import { readable } from "./names.js";
 import { href, subscriptionHref, topicHref, transactionHref } from "./router.js";
 import { latest, subscriptionIn } from "./statistics.js";
 
@@ -27,6 +28,7 @@ const DISK_FILLING_MS_MAX = 6 * 3_600_000;
 const LARGEST_TOPICS = 3;
 const UNSETTLED_MS_MAX = 30 * 60_000;
 const TRANSACTION_MS_MAX = 120_000;
+const BLOCKING_TRANSACTION_MS_MIN = 1000; // Most end sooner, and a purge waits that long.
 export const MIRROR_LAG_MS_MAX = 60_000;
 const GROWTH_WINDOW_MS = 60_000;
 const GROWTH_SPAN_MS_MIN = 10_000;
@@ -140,16 +142,69 @@ export function isWorkerDown(worker) {
   return worker.state === "NODE_STATE_DEAD" || Boolean(worker.connection_trouble);
 }
 
-/** Returns a sentence for each of the queues and topics that take most disk space.
+/** Says which queues and topics take most disk space, and what keeps them from freeing it.
  * @param {Sample | undefined} sample */
 function largestTopics(sample) {
   return (sample?.topics ?? [])
-    .map((it) => ({ name: it.name, bytes: it.stored_bytes - it.remote_bytes }))
+    .map((topic) => ({ topic, bytes: topic.stored_bytes - topic.remote_bytes }))
     .filter((it) => it.bytes > 0)
     .sort((a, b) => b.bytes - a.bytes)
     .slice(0, LARGEST_TOPICS)
-    .map((it) => `${shortName(it.name)} holds ${size(it.bytes)}. `)
-    .join("");
+    .flatMap(({ topic, bytes }) => [
+      `${shortName(topic.name)} holds ${size(bytes)}.`,
+      ...spaceHolders(topic, sample?.subscriptions.filter((it) => it.topic === topic.name) ?? []),
+    ]);
+}
+
+/** @param {Api.TopicStatistics} topic
+ * @param {Api.SubscriptionStatistics[]} subscriptions */
+function* spaceHolders({ name, blocking_transaction: blocking, withheld_records }, subscriptions) {
+  if (subscriptions.some((it) => it.is_read_only)) {
+    yield "It is a read-only copy, to which retention and purges do not apply.";
+    return;
+  }
+  if (blocking && blocking.age_ms >= BLOCKING_TRANSACTION_MS_MIN) {
+    yield `It keeps ${plural(withheld_records, "record")} until transaction ${blocking.transaction_id} ends or is aborted.`;
+  }
+  if (subscriptions.some((it) => it.dead_letter_wait_reason)) {
+    yield "It keeps all records from its first waiting dead letter on, until those leave or are discarded.";
+  }
+  if (subscriptions.some(isMqttSession)) {
+    yield "It is the backlog of an MQTT session, and is deleted with the session.";
+  }
+  if (name.endsWith("/mqtt.retained")) {
+    yield "It has the retained MQTT messages, which the MQTT page can delete.";
+  }
+}
+
+/** @param {Api.NodeInfo} node
+ * @param {Sample | undefined} sample */
+function* diskProblems(node, sample) {
+  const problem = leadingTo("View node", href(["nodes", node.node_id]));
+  const name = `Node ${node.node_id}`;
+  const pinned = `It keeps ${size(node.disk_pinned_bytes)} of deleted data until a backup, a mirror or a catch-up has copied it.`;
+  const advice = [
+    `It has ${size(node.disk_free_bytes)} free.`,
+    ...(node.disk_pinned_bytes ? [pinned] : []),
+    ...largestTopics(sample),
+    "Consume or purge a backlog, lower a retention, or add space. quorumq cluster health names the commands.",
+  ].join(" ");
+  const fullInMs = node.disk_full_in_ms ?? Infinity;
+  if (node.disk_full) {
+    yield problem("critical", `${name} rejects records because its disk is full`, advice);
+  } else if (fullInMs < DISK_FILLING_MS_MAX) {
+    yield problem("warning", `${name}'s disk will be full in ${duration(fullInMs)}`, advice);
+  } else if (node.disk_free_bytes < DISK_FREE_SHARE_MIN * node.disk_total_bytes) {
+    yield problem("warning", `${name} is low on disk space`, advice);
+  }
+  const waiting = node.transfers?.awaiting_space;
+  if (waiting) {
+    yield problem(
+      "warning",
+      `${name} lacks the disk space to catch up on ${plural(waiting.waiting_partitions, "partition")}`,
+      `It has ${size(waiting.total_bytes)} to copy. Free some space, enlarge the disk, or run quorumq cluster move-replica.`,
+    );
+  }
 }
 
 /** @param {Api.NodeInfo} node
@@ -209,15 +264,7 @@ export function* nodeProblems(node, sample) {
     const advice = `It uses ${size(node.memory_used_bytes)} of ${size(node.memory_limit_bytes)}, slows publishers and does not read ahead. Raise memory_limit, or move clients to other nodes.`;
     yield problem("warning", `${name} is near its memory limit`, advice);
   }
-  const free = `It has ${size(node.disk_free_bytes)} free. ${largestTopics(sample)}Consume or purge a backlog, lower a retention, or add space.`;
-  const fullInMs = node.disk_full_in_ms ?? Infinity;
-  if (node.disk_full) {
-    yield problem("critical", `${name} rejects records because its disk is full`, free);
-  } else if (fullInMs < DISK_FILLING_MS_MAX) {
-    yield problem("warning", `${name}'s disk will be full in ${duration(fullInMs)}`, free);
-  } else if (node.disk_free_bytes < DISK_FREE_SHARE_MIN * node.disk_total_bytes) {
-    yield problem("warning", `${name} is low on disk space`, free);
-  }
+  yield* diskProblems(node, sample);
   if (node.state === "NODE_STATE_ACTIVE" && Math.abs(node.clock_skew_ms) > CLOCK_SKEW_MS_MAX) {
     const title = `${name}'s clock is ${duration(Math.abs(node.clock_skew_ms))} off`;
     yield problem(
@@ -318,6 +365,11 @@ export function* subscriptionProblems(it, samples) {
    * @param {Record<string, string>} [params] */
   const to = (action, tab, params) =>
     leadingTo(action, subscriptionHref(it.topic, it.name, tab, params));
+  const noun = it.known_as ?? "subscription";
+  const isKafkaGroup = noun === "consumer group" || noun === "share group";
+  const toSummary = isKafkaGroup
+    ? leadingTo(`View ${noun}`, href(["groups", readable(it.name)]))
+    : to(`View ${noun}`, "");
   const due = it.backlog_records - it.delayed_records;
   /** @param {(it: Api.SubscriptionStatistics) => number} figure */
   const history = (figure) => recentValues(samples, it, figure);
@@ -369,13 +421,13 @@ export function* subscriptionProblems(it, samples) {
       );
     }
   } else if (due > 0 && !isConsumed && !it.is_partial) {
-    yield to("View subscription", "")(
+    yield toSummary(
       "warning",
       `${name} has no consumers`,
-      `It has a backlog of ${plural(due, "record")}. Start a consumer, or delete the subscription if it is no longer needed.`,
+      `It has a backlog of ${plural(due, "record")}. Start a consumer, or delete the ${noun} if it is no longer needed.`,
     );
   } else if (due - backlog[0] >= GROWTH_RECORDS_MIN && backlog[0] < middle && middle < due) {
-    yield to("View subscription", "")(
+    yield toSummary(
       "warning",
       `The backlog of ${name} is growing`,
       `It rose from ${count(backlog[0])} to ${plural(due, "record")}. Add consumers or make them faster.`,

@@ -113,7 +113,7 @@ const FIGURES = [
         ? "No limit"
         : count(prefetch),
   },
-  numeric("Held", (it) => it.held_messages),
+  numeric("Leased", (it) => it.held_messages),
 ];
 /** @type {Column[]} */
 const OF_CONNECTION = [NAME, { label: "Consumes", cell: sourceCell }, ...FIGURES];

@@ -29,7 +29,7 @@ const CHANNEL_COLUMNS = [
   numeric("Consumers", (it) => it.consumer_count),
   numeric("Prefetch", (it) => it.consumer_prefetch, limit),
   numeric("Shared prefetch", (it) => it.channel_prefetch, limit),
-  numeric("Held", (it) => it.held_messages),
+  numeric("Leased", (it) => it.held_messages),
 ];
 
 /** @param {Api.ConnectionInfo} connection */
@@ -45,7 +45,7 @@ function figures({ held_messages, rates, totals }) {
     note: `${size(totals[field])} in all`,
   });
   return tiles([
-    { label: "Held messages", value: count(held_messages), note: "Delivered and not settled" },
+    { label: "Leased", value: count(held_messages), note: "Delivered and not settled" },
     { label: "Published", ...messages("published_messages") },
     { label: "Delivered", ...messages("delivered_messages") },
     { label: "From the client", ...bytes("received_bytes") },

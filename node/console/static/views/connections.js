@@ -53,7 +53,7 @@ function filterForm(params) {
     ${field("q", "Address, network or name", 24)}${field("user", "User", 8)}
     ${field("queue", "Queue", 10)}${field("node", "Node", 4)}
     ${choice("protocol", "Protocol", { "": "All protocols", ...PROTOCOLS })}
-    ${choice("order", "Order", { "": "Most held first", age: "By node and age" })}
+    ${choice("order", "Order", { "": "Most leased first", age: "By node and age" })}
     <button type="submit">Search</button>
   <//>`;
 }
@@ -67,7 +67,7 @@ const COLUMNS = unsortable([
     label: "Consumes",
     cell: (it) => html`<span class="wrapped">${it.sources.map(readable).join(", ") || NONE}</span>`,
   },
-  numeric("Held", (/** @type {Api.ConnectionInfo} */ it) => it.held_messages),
+  numeric("Leased", (/** @type {Api.ConnectionInfo} */ it) => it.held_messages),
   numeric("In/s", (/** @type {Api.ConnectionInfo} */ it) => it.rates.published_messages, compact),
   numeric("Out/s", (/** @type {Api.ConnectionInfo} */ it) => it.rates.delivered_messages, compact),
   { label: "Actions", kind: "actions", cell: (it) => closeButton(it) },

@@ -10,7 +10,43 @@ import { href, subscriptionHref } from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
+/** @typedef {{topic: string, name: string}} Source */
+
 const LISTED_SOURCES_MAX = 3;
+const SUMMARIZED_TOPICS_MAX = 20;
+
+/** Returns the queues that the first dead letters of each topic came from. Settings do not tell,
+ * because an exchange may route by each message's own key.
+ * @param {string[]} topics
+ * @param {AbortSignal} signal */
+async function routedSources(topics, signal) {
+  /** @type {Map<string, Source[]>} */
+  const sources = new Map();
+  for (const dead_letter_topic of topics) {
+    // The row is worth showing without its sources, which the user may lack the right to read.
+    const page = await admin("SummarizeDeadLetters", { dead_letter_topic }, signal).catch(() => {});
+    /** @type {Map<string, Source>} */
+    const distinct = new Map();
+    for (const { source_topic: topic, source_subscription: name } of page?.groups ?? []) {
+      if (topic && name) distinct.set(`${topic} ${name}`, { topic, name });
+    }
+    if (distinct.size) sources.set(dead_letter_topic, [...distinct.values()]);
+  }
+  return sources;
+}
+
+/** @param {Source[] | undefined} sources */
+function sourcesCell(sources) {
+  if (!sources) return "A dead-letter exchange";
+  const links = sources
+    .slice(0, LISTED_SOURCES_MAX)
+    .map((it, index) => [
+      index ? ", " : "",
+      link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
+    ]);
+  const more = sources.length - links.length;
+  return [links, more > 0 && ` and ${plural(more, "other queue")}`];
+}
 
 export function DeadLetterTopics() {
   const query = useQuery([], (signal) => listSubscriptions("", signal), SLOW_MS);
@@ -40,14 +76,13 @@ export function DeadLetterTopics() {
   /** @param {string} name */
   const isMissing = (name) =>
     statistics.data && topics.includes(name) && !byName.has(name) && can("DESCRIBE", name);
-  /** @param {Api.SubscriptionInfo[]} rows */
-  const listed = (rows) =>
-    rows.length > LISTED_SOURCES_MAX
-      ? plural(rows.length, "subscription")
-      : rows.map((it, index) => [
-          index ? ", " : "",
-          link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
-        ]);
+  // A summary reads records, so it is repeated only when these topics change.
+  const summarized = routed
+    .filter((it) => it.dead_letter_records && can("CONSUME", it.name))
+    .slice(0, SUMMARIZED_TOPICS_MAX)
+    .map((it) => it.name)
+    .sort();
+  const found = useQuery(summarized, (signal) => routedSources(summarized, signal)).data;
   return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them. The counts are estimates.">
     ${omissionNotice(all.data?.totals)}
     ${card(
@@ -63,7 +98,7 @@ export function DeadLetterTopics() {
           empty: empty(
             "dead-letters",
             "No queue has a dead-letter topic or exchange",
-            "Set one in a subscription's settings to keep the records that fail for good.",
+            "Set one in a queue's settings to keep the records that fail for good.",
           ),
           columns: [
             {
@@ -75,8 +110,7 @@ export function DeadLetterTopics() {
             {
               label: "Receives from",
               kind: "wide",
-              cell: (name) =>
-                sources.has(name) ? listed(sources.get(name) ?? []) : "A dead-letter exchange",
+              cell: (name) => sourcesCell(sources.get(name) ?? found?.get(name)),
             },
             figureColumn(
               "Dead letters",

@@ -137,7 +137,7 @@ function Groups({ topic }) {
             sort: (it) => it.reason,
           },
           {
-            label: "Subscription",
+            label: "Source queue",
             cell: (it) =>
               link(
                 subscriptionHref(it.source_topic, it.source_subscription),

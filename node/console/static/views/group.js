@@ -1,4 +1,4 @@
-// Shows the members of a Kafka consumer group or share group, and its lag in each partition.
+// Shows the members of a Kafka consumer group or share group, and its backlog in each partition.
 
 import { seekGroup } from "../actions/seek.js";
 import { countOrUnknown } from "../components/figures.js";
@@ -33,7 +33,11 @@ export function Group({ name }) {
     ${loaded(query, (described) => [
       tiles([
         { label: "Type", value: described.group.type || "classic" },
-        { label: "Lag", value: countOrUnknown(described.group.lag_records) },
+        {
+          label: "Backlog",
+          value: countOrUnknown(described.group.lag_records),
+          note: described.group.type === "share" ? "Including leased records" : undefined,
+        },
         { label: "Members", value: countOrUnknown(described.group.member_count) },
         { label: "Topics", value: count(described.topics.length) },
         {
@@ -95,7 +99,6 @@ function partitions({ group, members, topics }) {
         html`<a class="button small" href=${subscriptionHref(it.topic, group.subscription, "records")}>Unsettled records</a>`
       : it.backlog_records > 0 &&
         html`<a class="button small" href=${recordsHref(it)}>Unread records</a>`;
-  const oldest = isShared ? "Oldest unsettled" : "Oldest unread";
   return [
     topics.map(
       (it) => it.error && notice("warning", `${shortName(it.topic)}: ${it.error.message}`),
@@ -113,11 +116,11 @@ function partitions({ group, members, topics }) {
           sort: (it) => it.topic,
         },
         numeric("Partition", (it) => it.partition),
-        known(isShared ? "Waiting" : "Lag", (it) => it.backlog_records),
+        known("Backlog", (it) => it.backlog_records),
         known(isShared ? "Start" : "Position", (it) => it.ack_floor),
         known("Removed", (it) => it.account?.removed ?? 0),
         known("End", (it) => it.next_offset),
-        numeric(oldest, (it) => it.oldest_unsettled_ms || undefined, duration),
+        numeric("Oldest unsettled", (it) => it.oldest_unsettled_ms || undefined, duration),
         holder,
         { label: "Actions", kind: "actions", cell: remaining },
       ],

@@ -16,7 +16,7 @@ import { html } from "../lib/ui.js";
 /** @type {import("../components/table.js").Column<Api.ConsumerGroupInfo>[]} */
 const COLUMNS = [
   { label: "Group", kind: "wide", cell: (it) => link(groupHref(it.name), it.name) },
-  numeric("Lag", (it) => it.lag_records, countOrUnknown),
+  numeric("Backlog", (it) => it.lag_records, countOrUnknown),
   { label: "State", cell: groupStatus },
   numeric("Members", (it) => it.member_count, countOrUnknown),
   { label: "Type", cell: (it) => it.type || "classic" },

@@ -16,6 +16,13 @@ export const NEEDS_CLUSTER = "Viewing nodes needs the right to describe the clus
 const WORKERS = numeric("Workers", (/** @type {Api.NodeInfo} */ node) => node.workers.length || 1);
 const ENCRYPTION = { label: "Encryption", cell: encryptionStatus };
 
+/** The leaders and replicas of the nodes include the internal partitions, and the overview does not.
+ * @param {Api.ClusterCounts} counts */
+function partitionsTile({ partitions, internal_partitions: internal = 0 }) {
+  const note = internal ? `and ${count(internal)} internal` : undefined;
+  return { label: "Partitions", value: count(partitions - internal), note };
+}
+
 export function Nodes() {
   const query = useCluster();
   const samples = useSamples().data;
@@ -30,7 +37,7 @@ export function Nodes() {
           value: controller ? `Node ${controller.node_id}` : "No leader",
           tone: !controller && "critical",
         },
-        { label: "Partitions", value: count(counts.partitions) },
+        partitionsTile(counts),
         {
           label: "Under-replicated",
           value: count(counts.under_replicated_partitions),

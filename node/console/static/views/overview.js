@@ -110,7 +110,7 @@ function figures(samples) {
     {
       label: "Dead letters",
       value: figure(totals, totals.dead_letter_records),
-      note: noted(totals.failing_records, "being retried"),
+      note: noted(totals.failing_records, "failing"),
       tone: totals.dead_letter_records > 0 && "warning",
     },
   ]);
@@ -152,7 +152,7 @@ function backlogs({ subscriptions }) {
       ),
       columns: [
         {
-          label: "Subscription",
+          label: "Queue or subscription",
           kind: "wide",
           cell: (it) =>
             link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),

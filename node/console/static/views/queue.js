@@ -119,7 +119,7 @@ function Replicated({ queue, query, tab: wanted }) {
       samples.data && subscriptionProblemList(samples.data, it),
       counts(queue, [
         { label: "Delayed", value: countOrUnknown(queue.delayed_messages) },
-        { label: "Oldest message", value: oldest },
+        { label: "Oldest unsettled", value: oldest },
       ]),
       loaded(samples, (all) => subscriptionCharts(all, it)),
     ],
@@ -237,6 +237,8 @@ function removals(queue, mayPurge, mayDelete) {
  * @param {Parameters<typeof tiles>[0]} more */
 function counts(queue, more) {
   const { refused_messages: refused, last_refusal: reason = "", last_refused_at_ms: at } = queue;
+  const { ready_messages: ready, delayed_messages: delayed = 0 } = queue;
+  const backlog = ready === undefined ? undefined : ready + delayed;
   return [
     refused
       ? notice(
@@ -245,8 +247,8 @@ function counts(queue, more) {
         )
       : undefined,
     tiles([
-      { label: "Ready", value: countOrUnknown(queue.ready_messages) },
-      { label: "Unacknowledged", value: countOrUnknown(queue.unacknowledged_messages) },
+      { label: "Backlog", value: countOrUnknown(backlog) },
+      { label: "Leased", value: countOrUnknown(queue.unacknowledged_messages) },
       { label: "Consumers", value: countOrUnknown(queue.consumers) },
       ...more,
     ]),

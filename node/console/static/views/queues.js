@@ -126,7 +126,7 @@ function columnsOf(statistics, partsOf) {
       sort: qualifiedName,
     },
     counted(
-      "Waiting",
+      "Backlog",
       (it) => it.backlog_records,
       (it) => it.ready_messages,
     ),
@@ -138,7 +138,7 @@ function columnsOf(statistics, partsOf) {
       },
     },
     counted(
-      "Unacked",
+      "Leased",
       (it) => it.leased_records,
       (it) => it.unacknowledged_messages,
     ),

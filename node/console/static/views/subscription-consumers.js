@@ -30,7 +30,7 @@ export function Consumers({ subscription }) {
   const none = empty(
     "subscriptions",
     "No consumers are connected",
-    html`To try the subscription, run ${code(`quorumq consume ${commandWord(topic)} ${commandWord(name)}`)}.`,
+    html`To try it, run ${code(`quorumq consume ${commandWord(topic)} ${commandWord(name)}`)}.`,
   );
   return [
     card("", html`<${ConsumerTable} filter=${{ topic, subscription: name }} empty=${none} />`),

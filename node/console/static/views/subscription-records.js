@@ -74,8 +74,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const query = useQuery(allowed ? [target, state, from, paging] : null, (signal) =>
     browse({ ...target, ...from, ...paging, states: STATES[state] }, state === "failing", signal),
   );
-  if (!allowed)
-    return card("", denied("Reading records needs the right to consume the subscription."));
+  if (!allowed) return card("", denied("Reading records needs the right to consume them."));
   /** @param {Api.BrowsedRecord} record */
   const cancel = ({ partition, offset }) =>
     openForm({
