@@ -15,7 +15,7 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import records_pb2
 from tests.simulation.admin_harness import ask, produce, refused
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import batch_of, record, store, store_values, with_topic
 

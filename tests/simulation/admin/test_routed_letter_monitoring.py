@@ -10,7 +10,7 @@ from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import create, grow, keyed, reject
-from tests.simulation.consume.test_redriving import redrive
+from tests.simulation.consume.redrive_harness import redrive
 
 
 async def trace(cluster, topic, partition, offset):

@@ -9,7 +9,7 @@ from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import reject
-from tests.simulation.consume.test_redriving import redrive
+from tests.simulation.consume.redrive_harness import redrive
 
 
 async def counted(cluster):

@@ -12,7 +12,7 @@ from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared
 from tests.simulation.api.secured import refused
 from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
-from tests.unit.delivery.test_targeting import BLUE, RED, colored
+from tests.unit.delivery.targeting_harness import BLUE, RED, colored
 
 both_kinds = pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
 

@@ -14,7 +14,7 @@ from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_partial_redrives import counted
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import create, reject
-from tests.simulation.consume.test_redriving import redrive
+from tests.simulation.consume.redrive_harness import redrive
 
 
 async def given_up(cluster, count):

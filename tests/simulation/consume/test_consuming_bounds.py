@@ -31,8 +31,8 @@ from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask, produce
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest, store_each, values
-from tests.simulation.consume.test_pulling import pull
+from tests.simulation.consume.pull_harness import pull
+from tests.simulation.consume.record_harness import create_newest, store_each, values
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.damage import damage_entry, entry_of, replica_of
 from tests.simulation.loop import VirtualTimeLoop

@@ -19,7 +19,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask, refused
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest, store_each, values
+from tests.simulation.consume.record_harness import create_newest, store_each, values
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 

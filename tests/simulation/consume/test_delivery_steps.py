@@ -12,8 +12,8 @@ from node.partition.queues.queue import Queue
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import create
 from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.consume.test_dead_letters import dead_letters, work_is_done
-from tests.simulation.consume.test_redriving import dead_group, leading, machine_of
+from tests.simulation.consume.dead_letter_harness import dead_letters, work_is_done
+from tests.simulation.consume.redrive_harness import dead_group, leading, machine_of
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import (
     Writer,

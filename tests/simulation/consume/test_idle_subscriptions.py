@@ -10,7 +10,7 @@ from quorumq import methods
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_pulling import pull
+from tests.simulation.consume.pull_harness import pull
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import leading_node, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream

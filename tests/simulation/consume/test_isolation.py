@@ -9,7 +9,7 @@ import pytest
 from cluster.tasks import TaskGroup
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_pulling import pull
+from tests.simulation.consume.pull_harness import pull
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import (
     batch_of,

@@ -8,7 +8,7 @@ import pytest
 
 from node.delivery.queue.scheduling import key_order
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest, store_each
+from tests.simulation.consume.record_harness import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer
 from tests.simulation.reading_harness import with_topic
 

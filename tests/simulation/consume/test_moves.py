@@ -13,7 +13,7 @@ from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import create
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.receipt_harness import ALREADY_SETTLED, ReceiptQueue
-from tests.simulation.consume.test_redriving import (
+from tests.simulation.consume.redrive_harness import (
     FAILED,
     SUCCEEDED,
     begin,

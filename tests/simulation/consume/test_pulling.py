@@ -16,6 +16,7 @@ from quorumq.v1 import errors_pb2
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.pull_harness import LEASE_LOST, SETTLED, ack_receipts, offsets, pull
 from tests.simulation.consuming_harness import create_queue, settlement
 from tests.simulation.reading_harness import (
     Writer,
@@ -29,39 +30,13 @@ from tests.simulation.reading_harness import (
 )
 from tests.tiers import tiered
 
-SETTLED = pb.SETTLEMENT_OUTCOME_SETTLED
 ALREADY_SETTLED = pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED
-LEASE_LOST = pb.SETTLEMENT_OUTCOME_LEASE_LOST
-
-
-async def pull(
-    cluster: SimCluster, request_id: str, *, node_id: int = 1, **asked: Any
-) -> pb.PullResponse:
-    request = pb.PullRequest(topic="t", subscription="q", request_id=request_id, **asked)
-    return await ask(cluster, node_id, methods.PULL, request, timeout_s=70.0)
 
 
 async def ack(cluster: SimCluster, answer: pb.PullResponse, **action: Any) -> list[int]:
     settlements = [settlement(delivery, **action) for delivery in answer.deliveries]
     request = pb.AckRequest(topic="t", subscription="q", settlements=settlements)
     return [result.outcome for result in (await ask(cluster, 2, methods.ACK, request)).results]
-
-
-async def ack_receipts(cluster: SimCluster, node_id: int, *receipts: str) -> list[int]:
-    """By nothing else."""
-    settled = pb.Settlement(receipts=receipts, ack=pb.Acknowledge())
-    response = await ask(cluster, node_id, methods.ACK, pb.AckRequest(settlements=[settled]))
-    return [result.outcome for result in response.results]
-
-
-def offsets(answer: pb.PullResponse) -> list[tuple[int, int]]:
-    """Partition and offset of each record."""
-    return [
-        (delivery.partition, offset)
-        for delivery in answer.deliveries
-        for leased in delivery.ranges
-        for offset in range(leased.first, leased.last + 1)
-    ]
 
 
 @with_topic

@@ -24,7 +24,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest, store_each
+from tests.simulation.consume.record_harness import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.queue_workers import check_replicas
 from tests.simulation.reading_harness import group_of, leading_node, transfer_leadership, with_topic

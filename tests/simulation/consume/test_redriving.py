@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -17,17 +16,24 @@ from node.partition.machine import PartitionMachine
 from node.store.metadata.partition_router import propose
 from node.store.replica.due_commands import due_trim
 from quorumq import methods
-from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import errors_pb2, records_pb2
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask, create, refused
-from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.record_harness import create_newest
+from tests.simulation.consume.redrive_harness import (
+    FAILED,
+    SUCCEEDED,
+    begin,
+    dead_group,
+    ended,
+    leading,
+    machine_of,
+    redrive,
+)
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import at, batch_of, group_of, record, store, with_topic
-
-SUCCEEDED, FAILED = admin.OPERATION_STATE_SUCCEEDED, admin.OPERATION_STATE_FAILED
 
 
 async def give_up(cluster: SimCluster, count: int, *, name: str = "q") -> None:
@@ -47,42 +53,8 @@ async def give_up(cluster: SimCluster, count: int, *, name: str = "q") -> None:
     await cluster.until(lambda: dead(cluster).next_offset == end, "the dead letters")
 
 
-def machine_of(cluster: SimCluster, group_id: int) -> PartitionMachine:
-    """As its leader has it; one without anything while there is none."""
-    local = cluster.leader(group_id)
-    return PartitionMachine() if local is None else local.store.machine
-
-
-def dead_group(cluster: SimCluster) -> int:
-    topics = [b.controller.catalog.topic_by_name("default/dead") for b in cluster.brokers()]
-    return next(topic.group_ids[0] for topic in topics if topic is not None)
-
-
 def dead(cluster: SimCluster) -> PartitionMachine:
     return machine_of(cluster, dead_group(cluster))
-
-
-async def begin(cluster: SimCluster, **wanted: Any) -> admin.Operation:
-    request = admin.RedriveRequest(dead_letter_topic="dead", **wanted)
-    return (await ask(cluster, 1, methods.REDRIVE, request)).operation
-
-
-async def ended(cluster: SimCluster, operation: admin.Operation) -> admin.Operation:
-    """Asked through whoever answers."""
-    while operation.state == admin.OPERATION_STATE_RUNNING:
-        request = admin.GetOperationRequest(
-            operation_id=operation.operation_id, known_version=operation.version, wait_ms=1_000
-        )
-        node_id = next(n for n, node in cluster.nodes.items() if node.is_up)
-        try:
-            operation = (await ask(cluster, node_id, methods.GET_OPERATION, request)).operation
-        except QuorumqError:
-            await asyncio.sleep(0.1)
-    return operation
-
-
-async def redrive(cluster: SimCluster, **wanted: Any) -> admin.Operation:
-    return await ended(cluster, await begin(cluster, **wanted))
 
 
 def values(consumer: SimConsumer) -> list[bytes]:
@@ -105,17 +77,6 @@ async def read(cluster: SimCluster, topic: str) -> list[bytes]:
     async for response in channel.server_stream(methods.READ, request):
         found += (one.value for one in response.delivery.batch.records.records)
     return found
-
-
-def leading(cluster: SimCluster, group_id: int) -> SimNode:
-    """Where the group is led, the controller's too."""
-    leaders = [
-        node
-        for node in cluster.nodes.values()
-        if node.broker is not None
-        and (node.broker.cluster.leader_of(group_id) or (0, 0))[0] == node.node_id
-    ]
-    return leaders[-1]
 
 
 @pytest.mark.longer

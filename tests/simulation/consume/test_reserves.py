@@ -13,7 +13,7 @@ from quorumq.fetching import Responses
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import (

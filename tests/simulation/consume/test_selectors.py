@@ -14,7 +14,7 @@ from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.admin_harness import ask, refused
 from tests.simulation.api.adapters import with_api
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consume.test_transaction_inputs import ABORT, Steps
 from tests.simulation.consuming_harness import QUEUE, SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import (
@@ -24,7 +24,7 @@ from tests.simulation.reading_harness import (
     transfer_leadership,
     with_topic,
 )
-from tests.unit.delivery.test_targeting import BLUE, RED, colored
+from tests.unit.delivery.targeting_harness import BLUE, RED, colored
 
 COLORS = {"r": "red", "b": "blue"}
 

@@ -14,7 +14,7 @@ from quorumq.v1 import transactions_pb2 as tx
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.receipt_harness import LEASE_LOST, ReceiptQueue, offsets
-from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consume.test_idle_subscriptions import gone_after_s, is_there
 from tests.simulation.consume.test_reserves import Worker, fill, queue_of
 from tests.simulation.consuming_harness import SimConsumer, settlement

@@ -10,7 +10,7 @@ from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import parse_destination
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest
-from tests.simulation.consume.test_redriving import ended
+from tests.simulation.consume.redrive_harness import ended
 from tests.simulation.destinations.harness import DLQ, with_destinations
 
 # These are the settings that docs/protocols/activemq.md recommends.

@@ -17,8 +17,8 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin.test_operations import replica_nodes
 from tests.simulation.admin_harness import ask, create, produce, refused
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_dead_letters import dead_letters
-from tests.simulation.consume.test_pulling import LEASE_LOST, SETTLED, ack_receipts, pull
+from tests.simulation.consume.dead_letter_harness import dead_letters
+from tests.simulation.consume.pull_harness import LEASE_LOST, SETTLED, ack_receipts, pull
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import batch_of, record, store

@@ -28,7 +28,7 @@ from node.partition.redis_streams.idempotence import IdempotenceWindow, Remember
 from node.store.replica.store import PartitionStore
 from node.store.storage.raft_log import RaftLog
 from node.store.storage.tail_cache import TailBudget
-from tests.unit.store.replica.test_partition_store import GROUP, Node
+from tests.unit.store.replica.harness import GROUP, Node
 
 ENTRIES = 20_000
 

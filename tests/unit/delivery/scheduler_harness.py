@@ -24,7 +24,7 @@ from node.partition.queues.update import QueueUpdate, SessionOpening
 from node.store.metadata.topics.subscription_settings import queue_settings
 from node.v1 import consume_pb2 as pb
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList
-from tests.unit.store.replica.test_partition_store import Node
+from tests.unit.store.replica.harness import Node
 
 
 class ScheduledQueue:
@@ -124,3 +124,9 @@ def _selector(credit: Iterable[int]) -> ConsumerSelector:
         consumer.allow(pb.Allow(records=records, bytes=1 << 30))
         selector.update(consumer)
     return selector
+
+
+async def total_of(ready, queue):
+    while not ready.sync_from_state(queue.scheduler.backlog, with_letters=False):  # noqa: ASYNC110
+        await asyncio.sleep(0)  # This refills the budget.
+    return ready.total

@@ -23,8 +23,7 @@ from node.store.metadata.topics.subscription_settings import (
 )
 from quorumq.v1.records_pb2 import Record
 from tests.tiers import tiered
-from tests.unit.delivery.scheduler_harness import ScheduledQueue
-from tests.unit.delivery.test_ready_bytes import total_of
+from tests.unit.delivery.scheduler_harness import ScheduledQueue, total_of
 
 pytestmark = pytest.mark.longer
 

@@ -8,7 +8,7 @@ from node.delivery.queue.targeting import equality_index, scan
 from node.messaging.queues.transient import targeted
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.loop import run_simulation
-from tests.unit.delivery.test_targeting import TargetedQueue
+from tests.unit.delivery.targeting_harness import TargetedQueue
 from tests.unit.messaging.queues.test_memory_queue import RecordingHost
 from tests.unit.messaging.queues.test_spilling import disk_is_idle, without_memory
 from tests.unit.messaging.queues.test_targeted import attached

@@ -1,17 +1,10 @@
 """Tests the measurement of a queue's ready bytes when its rows are interleaved."""
 
-import asyncio
 import tracemalloc
 
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
 from quorumq.v1.records_pb2 import Record
-from tests.unit.delivery.scheduler_harness import ScheduledQueue
-
-
-async def total_of(ready, queue):
-    while not ready.sync_from_state(queue.scheduler.backlog, with_letters=False):  # noqa: ASYNC110
-        await asyncio.sleep(0)  # This refills the budget.
-    return ready.total
+from tests.unit.delivery.scheduler_harness import ScheduledQueue, total_of
 
 
 async def test_sizes_are_exact_and_take_no_room_for_the_gaps_of_a_row(tmp_path):

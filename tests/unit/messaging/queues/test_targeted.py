@@ -9,7 +9,7 @@ from node.messaging.queues.transient import spill
 from tests.simulation.loop import run_simulation
 from tests.simulation.transient.harness import RecordingReceiver
 from tests.tiers import tiered
-from tests.unit.delivery.test_targeting import BLUE, RED, colored
+from tests.unit.delivery.targeting_harness import BLUE, RED, colored
 from tests.unit.messaging.queues.test_memory_queue import RecordingHost, hosted
 from tests.unit.messaging.queues.test_spilling import disk_is_idle, is_empty, without_memory
 

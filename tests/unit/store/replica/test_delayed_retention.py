@@ -14,7 +14,7 @@ from node.partition.commands import Append, OpenQueue, SeekQueue
 from node.store.replica.due_commands import due_trim
 from node.v1.command_pb2 import Columns
 from tests.tiers import tiered
-from tests.unit.store.replica.test_partition_store import Node
+from tests.unit.store.replica.harness import Node
 
 RETENTION_MS = 1_000
 

@@ -9,7 +9,7 @@ from node.partition import commands as c
 from node.store.salvage.partition import is_whole, salvage_partition
 from node.store.salvage.replica import StoredReplica
 from node.store.storage import keys
-from tests.unit.store.replica.test_partition_store import GROUP
+from tests.unit.store.replica.harness import GROUP
 from tests.unit.store.tiering.replicas import Replica
 
 RECORDS_PER_BATCH = 2

@@ -22,7 +22,7 @@ from node.v1.command_pb2 import Columns
 from tests.simulation.loop import run_simulation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.remote_store import SimRemoteStore
-from tests.unit.store.replica.test_partition_store import GROUP, SetClock
+from tests.unit.store.replica.harness import GROUP, SetClock
 
 
 class Replica:

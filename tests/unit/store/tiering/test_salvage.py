@@ -7,7 +7,7 @@ from node.store.salvage.partition import is_whole, salvage_partition
 from node.store.salvage.replica import StoredReplica
 from node.store.salvage.shared_group import is_shared_group
 from node.store.storage import keys
-from tests.unit.store.replica.test_partition_store import GROUP
+from tests.unit.store.replica.harness import GROUP
 from tests.unit.store.tiering.replicas import play
 
 
