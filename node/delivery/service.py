@@ -124,13 +124,9 @@ class ConsumeService:
         IdleSubscriptions(router, access, self.dispatchers, self.dead_letter_check, events, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
+        clock = platform.clock
         self.sources = ReplicatedSources(
-            self._sessions,
-            self._shared_consumer,
-            settings_of,
-            platform.clock.wall_ms,
-            tasks,
-            reading.ahead,
+            self._sessions, self._shared_consumer, settings_of, clock.wall_ms, tasks, reading.ahead
         )
 
     # --- Consume ---------------------------------------------------------------------------------
