@@ -24,6 +24,7 @@ from grpc_health.v1 import health_pb2
 
 from node.base import config
 from node.base.system_calls import exit_code, on_exit
+from node.base.tls.certificates import hosts_of, read_certificates
 from node.server.workers.parent import PARENT_VARIABLE, WORKER_MODULE
 
 SERVICE = "quorumq.v1.MessagingService"  # its health = sees a controller's leader, holds no drain
@@ -336,10 +337,17 @@ class LocalNode:
             while not await self._watch_health(channel, self._process):
                 pass
 
-    def _channel(self, options: Sequence[tuple[str, int]]) -> grpc.aio.Channel:
-        if not (ca_file := self.settings.get("tls_ca_file")):
+    def _channel(self, options: Sequence[tuple[str, int | str]]) -> grpc.aio.Channel:
+        if not (cert_file := self.settings.get("tls_cert_file")):
             return grpc.aio.insecure_channel(self.client_endpoint, options=options)
-        credentials = grpc.ssl_channel_credentials(Path(str(ca_file)).read_bytes())
+        trusted = self.settings.get("tls_ca_file")
+        if not trusted or self.settings.get("tls_node_cert_file"):
+            # No setting names the CA of a public certificate, which has no loopback address.
+            trusted = cert_file
+            hosts = hosts_of(read_certificates(Path(str(cert_file)))[0])
+            names = [("grpc.ssl_target_name_override", h.replace("*", "node")) for h in hosts[:1]]
+            options = (*options, *names)
+        credentials = grpc.ssl_channel_credentials(Path(str(trusted)).read_bytes())
         return grpc.aio.secure_channel(self.client_endpoint, credentials, options=options)
 
     async def _watch_health(

@@ -56,8 +56,7 @@ from node.base.encryption.key_source import KeySource
 from node.base.rpc.errors import status_of
 from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.base.system_calls import resident_bytes
-from node.base.tls.certificates import hosts_of
-from node.base.tls.exposure import exposure_warnings, host_warnings
+from node.base.tls.exposure import certificate_warnings, exposure_warnings
 from node.base.work.runners import InputTurns
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import NewerMachineVersion
@@ -132,6 +131,7 @@ class Supervision(Protocol):
     is_retiring: bool
     lock: int  # This descriptor holds the lock of the node's data directory.
     claimed: ClaimedTotals
+    tls_identity: bytes  # See TlsTerminator.temporary_identity.
 
     def attach(self, node: Node | None) -> None:
         """Names the Node that the process runs now."""
@@ -170,9 +170,9 @@ class Node:
         self.health = Health(
             config.ready_delay_ms / 1000, lambda: supervision is None or supervision.is_node_ready()
         )
-        self._tls = load_tls(config)
+        self._tls = load_tls(config, supervision.tls_identity if supervision else None)
         if self._tls is not None and not config.worker:
-            for warning in host_warnings(config, hosts_of(self._tls.material.certificate)):
+            for warning in certificate_warnings(config, self._tls.material):
                 logger.warning("%s", warning)
         open_files_max = raise_open_files_limit()
         self._listeners = OptionalListeners(
@@ -409,7 +409,8 @@ class Node:
     def _certificate_expires_at_ms(self) -> int | None:
         if self._tls is None:
             return None
-        return int(self._tls.material.certificate.not_valid_after_utc.timestamp() * 1000)
+        certificates = self._tls.material.certificates.values()
+        return int(min(one.not_valid_after_utc for one in certificates).timestamp() * 1000)
 
     async def _show_metrics(
         self, broker: Broker, folder: DataFolder, watch: DiskWatch, services: Services

@@ -60,8 +60,8 @@ def retention_losses(minute, firing, quiet):
     return AlertCase(minute, series, JOB, lasts_minutes=5)
 
 
-def expiry(days_left, quiet_days_left, value=""):
-    labels = {**NODE, "certificate": "node"}
+def expiry(days_left, quiet_days_left, value="", certificate="node"):
+    labels = {**NODE, "certificate": certificate}
     firing, quiet = days_left * DAY_S, quiet_days_left * DAY_S
     return gauge("quorumq_tls_expiry_timestamp_seconds", 0, firing, quiet, value, labels)
 
@@ -335,6 +335,8 @@ DOWNTIME_CASES = [
 ]
 SUMMED = {**NODE, "topic": "(others)", "subscription": "(others)"}
 FALSE_ALARM_CASES = [
+    # A public certificate of 45 days is renewed when 15 are left.
+    ("QuorumqCertificateExpiresSoon", expiry(9, 14, "9d 0h 0m 0s", "public")),
     unless_passive("QuorumqNobodyConsumes"),
     unless_passive("QuorumqConsumersBehind"),
     unless_passive("QuorumqDeadLettersWait"),

@@ -1,6 +1,7 @@
 """Renders what the chart offers to parent charts, load balancers, cert-manager and Prometheus."""
 
 import shutil
+from pathlib import Path
 
 import yaml
 
@@ -65,6 +66,31 @@ async def test_outside_kafka_clients_reach_each_worker_where_it_is_advertised(tm
         assert dict(worker.kafka_extra_listen) == {"external": f"0.0.0.0:{target}"}
         assert dict(worker.kafka_extra_advertise) == {"external": f"192.0.2.1:{port['nodePort']}"}
     assert found["Certificate", "quorumq-2"]["spec"]["ipAddresses"] == ["192.0.2.1"]
+
+
+async def test_a_public_certificate_leaves_the_node_certificates_to_the_cli(tmp_path):
+    tls = CERT_MANAGER | {"publicSecretName": "public", "clientCaSecretName": "devices"}
+    found = render(tmp_path, {"tls": tls, "definitions": {"file": "topics: []"}})
+    pod = found["StatefulSet", "quorumq"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    variables = {
+        one["name"]: one.get("value", "").replace("$(QUORUMQ_NODE_ID)", "1")
+        for one in container["env"]
+    }
+    node = config.load({"node_id": 1, "peer_advertise": "a:9500"}, variables)
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    mounted = {Path(m["mountPath"]): volumes.get(m["name"]) for m in container["volumeMounts"]}
+    for path, source in (
+        (node.tls_cert_file, ("public", "tls.crt")),
+        (node.tls_key_file, ("public", "tls.key")),
+        (node.tls_client_ca_file, ("devices", "ca.crt")),
+    ):
+        assert (mounted[path.parent]["secret"]["secretName"], path.name) == source
+    assert "projected" in mounted[node.tls_node_cert_file.parent]
+    name = variables["QUORUMQ_SERVER_NAME"]
+    assert name in found["Certificate", "quorumq-1"]["spec"]["dnsNames"]
+    (job,) = found["Job", "quorumq-definitions"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "QUORUMQ_SERVER_NAME", "value": name} in job["env"]
 
 
 async def test_only_the_service_for_clients_is_exposed(tmp_path):

@@ -378,6 +378,7 @@ async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
         ("tls.certManager.enabled=true", "tls.secretName"),
         ("kafka.external.advertise=a:1", "needs kafka.enabled"),
         ("kafka.enabled=true,kafka.external.advertise=a:1", "its own address"),
+        ("tls.publicSecretName=public", "tls.publicSecretName needs tls.secretName"),
     ],
 )
 async def test_the_chart_rejects_bad_values(tmp_path, value, message):

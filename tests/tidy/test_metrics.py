@@ -76,7 +76,9 @@ def families() -> list[Metric]:
         services=SimpleNamespace(inflight_bytes=0, held_requests=0, mirrors=mirrors),
         tls=SimpleNamespace(
             material=SimpleNamespace(
-                certificate=certificate, authorities=[certificate], intermediates=[]
+                certificates={"node": certificate},
+                trusted_authorities=[certificate],
+                intermediates=[],
             ),
             reload_error="",
             plaintext_connections=0,

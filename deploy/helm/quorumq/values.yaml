@@ -62,6 +62,10 @@ tls:
   secretName: ""
   # `allowed` and `preferred` are the steps for securing a running cluster.
   mode: required
+  # A Secret with tls.crt and tls.key, such as from a public CA, which clients see instead.
+  publicSecretName: ""
+  # A Secret whose ca.crt has the CAs of client certificates. Empty selects the nodes' CAs.
+  clientCaSecretName: ""
   certManager:
     # Node N uses the Secret SECRETNAME-N instead, with the keys tls.crt, tls.key and ca.crt.
     enabled: false

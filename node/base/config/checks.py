@@ -145,12 +145,21 @@ def _check_sizes(config: Settings) -> None:
 
 
 def _check_tls(config: Settings) -> None:
-    files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
-    given = [name for name in (*files, "tls_mode") if getattr(config, name)]
     if config.tls_mode:
         _check_choice("tls_mode", config.tls_mode, TLS_MODES)
-    for name in files:
-        if given and name not in given:
+    pair = ("tls_cert_file", "tls_key_file")
+    node_pair = ("tls_node_cert_file", "tls_node_key_file")
+    others = ("tls_ca_file", "tls_client_ca_file", "tls_mode")
+    _require(config, pair, with_any_of=(*pair, *node_pair, *others))
+    _require(config, (*node_pair, "tls_ca_file"), with_any_of=node_pair)
+    if len(config.peers) > 1 and not config.worker:  # A worker counts its node as a peer.
+        _require(config, ("tls_ca_file",), with_any_of=pair)
+
+
+def _require(config: Settings, names: tuple[str, ...], *, with_any_of: tuple[str, ...]) -> None:
+    given = [name for name in with_any_of if getattr(config, name)]
+    for name in names:
+        if given and not getattr(config, name):
             raise ConfigError(name, f"is required with {given[0]}")
 
 

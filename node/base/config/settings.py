@@ -398,15 +398,25 @@ class Settings:
 
     # --- TLS
     tls_cert_file: Path | None = _file(  # noqa: RUF009
-        "PEM file with this node's certificate, followed by any intermediate CAs. Enables TLS on"
-        " all ports.",
+        "PEM file with the certificate that clients see, followed by any intermediate CAs. Enables"
+        " TLS on all ports.",
         shown="disabled",
     )
     tls_key_file: Path | None = _file(  # noqa: RUF009
         "PEM file with the certificate's unencrypted private key."
     )
+    tls_node_cert_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the certificate that identifies this node to its peers.",
+        shown="`tls_cert_file`",
+    )
+    tls_node_key_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with that certificate's unencrypted private key.", shown="`tls_key_file`"
+    )
     tls_ca_file: Path | None = _file(  # noqa: RUF009
-        "PEM file with the CAs that sign node and client certificates."
+        "PEM file with the CAs that sign node certificates. A single node needs none."
+    )
+    tls_client_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign client certificates.", shown="`tls_ca_file`"
     )
     tls_mode: str = _keyword(
         "",

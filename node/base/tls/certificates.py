@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.peer_tls import node_id_in
 
@@ -69,6 +71,28 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
     """Returns the host names and IP addresses for which the certificate is valid."""
     names = _alternative_names(certificate)
     return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
+def host_names_of(certificate: x509.Certificate) -> list[str]:
+    """Returns the host names for which the certificate is valid, without IP addresses."""
+    names = _alternative_names(certificate)
+    return [name.value for name in names if isinstance(name, x509.DNSName)]
+
+
+def is_among(host: str, certified_hosts: Iterable[str]) -> bool:
+    """Returns whether the host matches one of a certificate's names, which may be wildcards."""
+    host = host.lower()
+    wildcard = f"*.{host.partition('.')[2]}"
+    return any(name.lower() in (host, wildcard) for name in certified_hosts)
+
+
+def is_for_servers(certificate: x509.Certificate) -> bool:
+    """Returns whether the certificate's extended key usage, if it has any, allows a server."""
+    try:
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return True
+    return ExtendedKeyUsageOID.SERVER_AUTH in usages
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:

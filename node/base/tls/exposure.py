@@ -6,6 +6,8 @@ import ipaddress
 from collections.abc import Iterator, Sequence
 
 from node.base.config import NodeConfig
+from node.base.tls.certificates import is_among
+from node.base.tls.material import TlsMaterial
 
 _WITHOUT_TLS = {
     "listen": "records and credentials can be read and changed on the network",
@@ -36,15 +38,23 @@ def exposure_warnings(config: NodeConfig) -> Iterator[str]:
             )
 
 
+def certificate_warnings(config: NodeConfig, material: TlsMaterial) -> Iterator[str]:
+    """Yields a warning for each setting that does not fit the node's certificates."""
+    if config.tls_ca_file and material.certificate is None:
+        yield (
+            f"tls_ca_file is ignored, because {config.tls_cert_file} is not a node certificate; set"
+            " tls_node_cert_file to admit other nodes, or tls_client_ca_file to admit clients"
+        )
+    yield from host_warnings(config, material.hosts)
+
+
 def host_warnings(config: NodeConfig, certified_hosts: Sequence[str]) -> Iterator[str]:
     """Yields a warning if the certificate is not valid for a host that clients are sent to."""
     listeners = config.protocol_listeners
     settings = {_host(one.advertise): f"{one.setting}_advertise" for one in listeners}
     settings[_host(config.advertise)] = "advertise"
-    certified = {name.lower() for name in certified_hosts}
     for host, setting in settings.items():
-        wildcard = f"*.{host.partition('.')[2]}"
-        if host not in certified and wildcard not in certified:
+        if not is_among(host, certified_hosts):
             yield (
                 f"{config.tls_cert_file} is not valid for {host}, the host in `{setting}`; clients"
                 f" will reject it unless they expect one of its names: {', '.join(certified_hosts)}"

@@ -7,6 +7,9 @@ import functools
 import logging
 import ssl
 import time
+from collections.abc import Sequence
+from enum import Enum, auto
+from pathlib import Path
 
 from cryptography import x509
 
@@ -14,7 +17,8 @@ from cluster.tls_stream import TlsFailed, TlsStream
 from node.base.background.timing import every
 from node.base.config import NodeConfig
 from node.base.tls.certificates import TlsFileError, is_issued_by
-from node.base.tls.material import TlsFiles, TlsMaterial
+from node.base.tls.files import TlsFiles, temporary_identity
+from node.base.tls.material import TlsMaterial
 
 logger = logging.getLogger(__name__)
 
@@ -24,26 +28,35 @@ _SETTLE_S = 0.25
 _LOG_INTERVAL_S = 10.0
 
 
+class _Verifies(Enum):
+    """Tells which CAs a connection checks the other end's certificate against."""
+
+    NOBODY = auto()
+    PEERS = auto()
+    CLIENTS = auto()
+
+
 class TlsTerminator:
     """Creates the TlsStream of each connection. Implements cluster.peer_tls.PeerTls.
 
     A reload affects new connections. Open ones continue unless their CA was removed.
     """
 
-    def __init__(self, config: NodeConfig) -> None:
-        """Raises TlsFileError."""
-        assert config.tls_cert_file
-        assert config.tls_key_file
-        assert config.tls_ca_file
-        self._files = TlsFiles(config.tls_cert_file, config.tls_key_file, config.tls_ca_file)
+    def __init__(self, config: NodeConfig, temporary: bytes | None = None) -> None:
+        """`temporary` is the `temporary_identity` of a worker's supervisor. Raises TlsFileError."""
+        self.temporary_identity = temporary_identity(config) if temporary is None else temporary
+        self._files = TlsFiles.of(config, has_node_certificate=not self.temporary_identity)
         self._node_id = config.machine_id
         self._accepts_plaintext = config.tls_mode != "required"
         self.dials_with_tls = config.tls_mode != "allowed"
-        self.material = TlsMaterial(self._files, self._files.read(), self._node_id)
+        self.material = self._load(self._files.read())
         self.reload_error = ""  # This is set while the files differ from what is in use.
         self.failures = 0
-        self._streams: dict[TlsStream, bool] = {}  # whether it checks the other end's certificate
+        self._streams: dict[TlsStream, _Verifies] = {}
         self._logged_at: dict[tuple[str, str], float] = {}  # by port and cause
+
+    def _load(self, contents: dict[Path, bytes]) -> TlsMaterial:
+        return TlsMaterial(self._files, contents, self._node_id, self.temporary_identity)
 
     @property
     def plaintext_connections(self) -> int:
@@ -52,7 +65,7 @@ class TlsTerminator:
 
     def dial_peer(self, protocol: asyncio.Protocol) -> TlsStream:
         stream = TlsStream(protocol, self.material.peer_client, server_side=False)
-        self._track(stream, verifies=True)
+        self._track(stream, _Verifies.PEERS)
         return stream
 
     def accept_peer(self, protocol: asyncio.Protocol, plaintext_refusal: bytes) -> TlsStream:
@@ -81,10 +94,15 @@ class TlsTerminator:
             plaintext_refusal=None if self._accepts_plaintext else refusal,
         )
         stream.on_failure = functools.partial(self._report_failure, port, stream)
-        self._track(stream, verifies=context.verify_mode != ssl.CERT_NONE)
+        if context is self.material.peer_server:
+            self._track(stream, _Verifies.PEERS)
+        elif context.verify_mode == ssl.CERT_NONE:
+            self._track(stream, _Verifies.NOBODY)
+        else:
+            self._track(stream, _Verifies.CLIENTS)
         return stream
 
-    def _track(self, stream: TlsStream, *, verifies: bool) -> None:
+    def _track(self, stream: TlsStream, verifies: _Verifies) -> None:
         stream.on_connected = lambda: self._streams.setdefault(stream, verifies)
         stream.on_lost = lambda: self._streams.pop(stream, None)
 
@@ -111,9 +129,7 @@ class TlsTerminator:
                 await asyncio.sleep(_SETTLE_S)
                 if contents != await asyncio.to_thread(self._files.read):
                     return
-                self._use(
-                    await asyncio.to_thread(TlsMaterial, self._files, contents, self._node_id)
-                )
+                self._use(await asyncio.to_thread(self._load, contents))
         except TlsFileError as error:
             if str(error) != self.reload_error:
                 logger.error("the TLS files were not reloaded; the previous ones remain: %s", error)
@@ -123,17 +139,21 @@ class TlsTerminator:
 
     def _use(self, material: TlsMaterial) -> None:
         previous, self.material = self.material, material
-        logger.info(
-            "reloaded the TLS files: certificate %x expires at %s; trusted CAs: %d",
-            material.certificate.serial_number,
-            material.certificate.not_valid_after_utc,
-            len(material.authorities),
+        expiries = "; ".join(
+            f"{kind} certificate {one.serial_number:x} expires at {one.not_valid_after_utc}"
+            for kind, one in material.certificates.items()
         )
-        if any(authority not in material.authorities for authority in previous.authorities):
-            self._close_untrusted()
+        trusted = len(material.trusted_authorities)
+        logger.info("reloaded the TLS files: %s; trusted CAs: %d", expiries, trusted)
+        for kind, before, after in (
+            (_Verifies.PEERS, previous.authorities, material.authorities),
+            (_Verifies.CLIENTS, previous.client_authorities, material.client_authorities),
+        ):
+            if any(authority not in after for authority in before):
+                self._close_untrusted(kind, after)
 
-    def _close_untrusted(self) -> None:
-        """Closes the connections that may rely on a removed CA.
+    def _close_untrusted(self, kind: _Verifies, authorities: Sequence[x509.Certificate]) -> None:
+        """Closes the connections of one kind that may rely on a removed CA.
 
         The ssl module cannot verify a chain again. A connection whose certificate came through an
         intermediate CA is therefore closed too, and is verified when it reconnects.
@@ -145,9 +165,11 @@ class TlsTerminator:
                 certificate = x509.load_der_x509_certificate(der)
             except (ValueError, x509.InvalidVersion):
                 return False
-            return any(is_issued_by(certificate, ca) for ca in self.material.authorities)
+            return any(is_issued_by(certificate, ca) for ca in authorities)
 
         for stream, verifies in list(self._streams.items()):
+            if verifies is not kind:
+                continue
             der = stream.peer_certificate_der()
-            if (verifies and not stream.is_ready) or (der is not None and not is_trusted(der)):
+            if not stream.is_ready or (der is not None and not is_trusted(der)):
                 stream.abort()

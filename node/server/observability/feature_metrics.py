@@ -168,16 +168,17 @@ def encryption_metrics(encryption: Encryption | None) -> Iterator[Metric]:
 
 def tls_metrics(tls: TlsTerminator) -> Iterator[Metric]:
     material = tls.material
-    ca_expiry = min(ca.not_valid_after_utc for ca in material.authorities + material.intermediates)
+    trusted = material.trusted_authorities
+    expiries = {kind: one.not_valid_after_utc for kind, one in material.certificates.items()}
+    if authorities := trusted + material.intermediates:
+        expiries["ca"] = min(ca.not_valid_after_utc for ca in authorities)
     yield gauge(
         "tls_expiry_timestamp_seconds",
-        "Unix time at which the node's certificate, or the first of its CAs, expires.",
-        {"node": material.certificate.not_valid_after_utc.timestamp(), "ca": ca_expiry.timestamp()},
+        "Unix time at which the node certificate, the public one, or the first CA expires.",
+        {kind: expiry.timestamp() for kind, expiry in expiries.items()},
         "certificate",
     )
-    yield gauge(
-        "tls_trusted_cas", "Number of CA certificates that are in use.", len(material.authorities)
-    )
+    yield gauge("tls_trusted_cas", "Number of CA certificates that are in use.", len(trusted))
     yield gauge(
         "tls_reload_failed",
         "1 while the TLS files are invalid and the previous ones remain in use, else 0.",

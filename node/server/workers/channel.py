@@ -10,7 +10,7 @@ import pickle
 import socket
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from prometheus_client.core import Metric
 
@@ -29,6 +29,7 @@ class Assignment:
     lock_descriptor: int
     space_descriptor: int  # See claimed_space.py.
     peers_descriptor: int  # Connections to the peer port arrive on this socket.
+    tls_identity: bytes = field(repr=False)  # See TlsTerminator.temporary_identity.
 
 
 @dataclass(frozen=True, slots=True)

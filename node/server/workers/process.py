@@ -48,7 +48,9 @@ class WorkerProcess:
     It imports the broker, and then opens nothing until `assign` is called.
     """
 
-    def __init__(self, config: NodeConfig, *, is_retiring: bool, lock: int, space: int) -> None:
+    def __init__(
+        self, config: NodeConfig, *, is_retiring: bool, lock: int, space: int, tls_identity: bytes
+    ) -> None:
         """Raises OSError if the process cannot be created."""
         self.status = channel.Status()
         self.failure: StartupError | None = None
@@ -63,7 +65,7 @@ class WorkerProcess:
         self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._peers.setblocking(False)
         self._assignment: channel.Assignment | None = channel.Assignment(
-            config, is_retiring, lock, space, their_peers.fileno()
+            config, is_retiring, lock, space, their_peers.fileno(), tls_identity
         )
         with their_end, their_peers:
             self._process = subprocess.Popen(

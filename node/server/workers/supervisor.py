@@ -77,6 +77,7 @@ class Supervisor:
         self._config = config
         self._lock = lock  # The descriptor that locks the data directory. Workers inherit it.
         self._space = space  # See claimed_space.py.
+        self._tls_identity = b""  # See TlsTerminator.temporary_identity.
         self._slots: dict[int, Slot] = {}  # by worker number
         self._tasks = TaskGroup("supervisor", on_failure=self._task_failed)
         self._worker_tasks = TaskGroup("workers", on_failure=self._task_failed)
@@ -113,6 +114,7 @@ class Supervisor:
         config = self._config
         tls = load_tls(config)
         if tls is not None:
+            self._tls_identity = tls.temporary_identity
             self._tasks.start(tls.watch_files(), name="TLS files")
         pages = NodePages(self._slots, lambda: self._is_ready, lambda: self._ended_counters)
         monitoring = MonitoringPort(pages.page, None if tls is None else tls.accept_http)
@@ -176,7 +178,11 @@ class Supervisor:
         """Returns why the process ended."""
         try:
             process = WorkerProcess(
-                slot.config, is_retiring=slot.is_retiring, lock=self._lock, space=self._space
+                slot.config,
+                is_retiring=slot.is_retiring,
+                lock=self._lock,
+                space=self._space,
+                tls_identity=self._tls_identity,
             )
         except OSError as error:
             return startup.StartupError(f"worker {slot.config.worker} got no process: {error}")

@@ -74,6 +74,7 @@ class _SupervisorLink:
     def __init__(self, channel: Channel, assignment: Assignment, tasks: TaskGroup) -> None:
         self.is_retiring = assignment.is_retiring
         self.lock = assignment.lock_descriptor
+        self.tls_identity = assignment.tls_identity
         self.claimed = claimed_space.totals_of(
             assignment.space_descriptor, assignment.config.worker
         )

@@ -283,7 +283,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answered {{ $labels.reason }}: damage on its disk, or a bug. See its log."
       - alert: QuorumqCertificateExpiresSoon
-        expr: quorumq_tls_expiry_timestamp_seconds - time() < 30 * 86400
+        # ACME clients renew a public certificate only when a third of its 45 or 90 days is left.
+        expr: >-
+          quorumq_tls_expiry_timestamp_seconds{certificate!="public"} - time() < 30 * 86400
+          or quorumq_tls_expiry_timestamp_seconds{certificate="public"} - time() < 10 * 86400
         labels: {severity: ticket}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it, or rotate the CA."

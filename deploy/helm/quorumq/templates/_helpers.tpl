@@ -172,12 +172,31 @@ encryption_key_file: /etc/quorumq/encryption/keys
 {{- if .Values.tls.secretName }}
 tls_mode: {{ .Values.tls.mode }}
 tls_ca_file: /etc/quorumq/tls/ca.pem
+{{- if .Values.tls.publicSecretName }}
+tls_cert_file: /etc/quorumq/tls-public/tls.crt
+tls_key_file: /etc/quorumq/tls-public/tls.key
+tls_node_cert_file: /etc/quorumq/tls/node-$(QUORUMQ_NODE_ID).pem
+tls_node_key_file: /etc/quorumq/tls/node-$(QUORUMQ_NODE_ID).key
+{{- else }}
 tls_cert_file: /etc/quorumq/tls/node-$(QUORUMQ_NODE_ID).pem
 tls_key_file: /etc/quorumq/tls/node-$(QUORUMQ_NODE_ID).key
+{{- end }}
+{{- if .Values.tls.clientCaSecretName }}
+tls_client_ca_file: /etc/quorumq/tls-clients/ca.crt
+{{- end }}
 {{- end }}
 {{- if .Values.auth.secretName }}
 auth_mode: {{ .Values.auth.mode }}
 auth_root_token_file: /etc/quorumq/auth/root.token
+{{- end }}
+{{- end }}
+
+{{/* The variables with which the CLI verifies the nodes. */}}
+{{- define "quorumq.cliTls" -}}
+- {name: QUORUMQ_CA_FILE, value: /etc/quorumq/tls/ca.pem}
+{{- /* An advertised name may select the public certificate, which that CA did not sign. */}}
+{{- if .Values.tls.publicSecretName }}
+- {name: QUORUMQ_SERVER_NAME, value: {{ include "quorumq.host" . }}}
 {{- end }}
 {{- end }}
 

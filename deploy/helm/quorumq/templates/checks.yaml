@@ -22,6 +22,12 @@
   {{- fail "cert-manager needs both tls.certManager.enabled and tls.secretName" }}
 {{- end }}
 
+{{- range $name := list "publicSecretName" "clientCaSecretName" }}
+  {{- if and (get $.Values.tls $name) (not $.Values.tls.secretName) }}
+    {{- fail (printf "tls.%s needs tls.secretName, for the certificates that identify the nodes" $name) }}
+  {{- end }}
+{{- end }}
+
 {{- /* lookup finds nothing under `helm template`, or if the Secret is created later. */ -}}
 {{- with (.Values.encryption).secretName }}
   {{- $files := (lookup "v1" "Secret" $.Release.Namespace .).data }}
@@ -37,7 +43,7 @@
       {{- fail (printf "Secret %s contains ca.key, whose holder can act as any node or user; create it without that file" $secret) }}
     {{- end }}
     {{- if and (hasKey $files "tls.crt") (not (hasKey $files "node-1.pem")) }}
-      {{- fail (printf "Secret %s holds one certificate, but each node needs its own; see tls.certManager" $secret) }}
+      {{- fail (printf "Secret %s holds one certificate, but each node needs its own; see tls.certManager and tls.publicSecretName" $secret) }}
     {{- end }}
     {{- $needed := list "ca.pem" }}
     {{- range until (int $.Values.replicas) }}

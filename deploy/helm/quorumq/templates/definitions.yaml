@@ -66,7 +66,7 @@ spec:
             - {name: QUORUMQ_SERVERS, value: "{{ include "quorumq.host" . }}:9400"}
             - {name: QUORUMQ_DURING_ROLLOUT, value: "true"}
             {{- if .Values.tls.secretName }}
-            - {name: QUORUMQ_CA_FILE, value: /etc/quorumq/tls/ca.pem}
+            {{- include "quorumq.cliTls" . | nindent 12 }}
             {{- else if .Values.auth.secretName }}
             - {name: QUORUMQ_TLS, value: "false"}
             {{- end }}

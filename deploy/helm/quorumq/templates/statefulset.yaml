@@ -80,7 +80,7 @@ spec:
             - name: QUORUMQ_SERVERS
               value: {{ include "quorumq.podHost" . }}:9400
             {{- if .Values.tls.secretName }}
-            - {name: QUORUMQ_CA_FILE, value: /etc/quorumq/tls/ca.pem}
+            {{- include "quorumq.cliTls" . | nindent 12 }}
             {{- else if .Values.auth.secretName }}
             - {name: QUORUMQ_TLS, value: "false"}
             {{- end }}
@@ -175,6 +175,12 @@ spec:
             - {name: {{ $volume }}, mountPath: /etc/quorumq/{{ $volume }}, readOnly: true}
             {{- end }}
             {{- end }}
+            {{- if .Values.tls.publicSecretName }}
+            - {name: tls-public, mountPath: /etc/quorumq/tls-public, readOnly: true}
+            {{- end }}
+            {{- if .Values.tls.clientCaSecretName }}
+            - {name: tls-clients, mountPath: /etc/quorumq/tls-clients, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -191,6 +197,20 @@ spec:
             defaultMode: 288 # 0440
           {{- end }}
         {{- end }}
+        {{- end }}
+        {{- with .Values.tls.publicSecretName }}
+        - name: tls-public
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+        {{- end }}
+        {{- with .Values.tls.clientCaSecretName }}
+        - name: tls-clients
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+            # The Secret may also hold the CA's key.
+            items: [{key: ca.crt, path: ca.crt}]
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
