@@ -9,7 +9,6 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from functools import cached_property
 from typing import cast
 
 from cluster.tls_stream import TlsStream
@@ -41,6 +40,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         self.protocol = server.name
         self.since_ms = server.node.wall_ms()
         self._login_operation = login_operation
+        self._known_origin: Origin | None = None
         self.login = self.new_login()
         self.activity = self.login.context.client
         self.is_lost = False
@@ -67,7 +67,7 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         return self.output.has_room and not self.is_congested
 
     def new_login(self) -> Login:
-        return Login(self.server, self._login_operation, lambda: self._origin, self.on_revoked)
+        return Login(self.server, self._login_operation, self._origin, self.on_revoked)
 
     def traffic(self) -> TrafficCounts:
         activity = self.activity
@@ -205,9 +205,13 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
             self.intake.expect(0)
             del self.server.connections[self]
 
-    @cached_property
     def _origin(self) -> Origin:
-        """The certificate is known only after the TLS handshake, which precedes any input."""
+        if self._known_origin is not None:
+            return self._known_origin
         host, port = self.peer
         certificate = client_certificate(self.transport)
-        return Origin(host, f"{self.protocol}:{host}:{port}", certificate, self.protocol)
+        origin = Origin(host, f"{self.protocol}:{host}:{port}", certificate, self.protocol)
+        # `advance` also runs before the TLS handshake, when the certificate is still unknown.
+        if not isinstance(self.transport, TlsStream) or self.transport.is_ready:
+            self._known_origin = origin
+        return origin
