@@ -1,4 +1,4 @@
-"""Stands in for a public or corporate CA, and for certbot's directories."""
+"""Stands in for a public or corporate CA, and for the files of certbot and of the kubelet."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -76,3 +76,14 @@ def install(live, *files):
         (live / file.name).unlink(missing_ok=True)
         (live / file.name).symlink_to(file)
     return {"tls_cert_file": live / "fullchain.pem", "tls_key_file": live / "privkey.pem"}
+
+
+def project(volume, files):
+    """Replaces all files at once, by renaming the link `..data` through which they are reached."""
+    version = Path(mkdtemp(prefix="..", dir=volume))
+    for name, content in files.items():
+        (version / name).write_bytes(content)
+        if not (volume / name).is_symlink():
+            (volume / name).symlink_to(f"..data/{name}")
+    (volume / "..data_tmp").symlink_to(version.name)
+    (volume / "..data_tmp").rename(volume / "..data")

@@ -2,8 +2,6 @@
 
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
-from tempfile import mkdtemp
 
 import pytest
 from cryptography import x509
@@ -14,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from node.base.tls.authority import KeyPair
 from node.base.tls.directory import TlsDirectory
 from node.server.observability.feature_metrics import tls_metrics
+from tests.public_ca import project
 from tests.tls_files import terminator
 
 pytestmark = pytest.mark.exhaustive
@@ -44,17 +43,6 @@ def issue(name, key, extension, *, days, issuer=None):
         .sign(issuer.key if issuer else key, SHA256())
     )
     return KeyPair(certificate, key)
-
-
-def project(volume, files):
-    """Replaces all files at once, by renaming the link `..data` through which they are reached."""
-    version = Path(mkdtemp(prefix="..", dir=volume))
-    for name, content in files.items():
-        (version / name).write_bytes(content)
-        if not (volume / name).is_symlink():
-            (volume / name).symlink_to(f"..data/{name}")
-    (volume / "..data_tmp").symlink_to(version.name)
-    (volume / "..data_tmp").rename(volume / "..data")
 
 
 @pytest.mark.parametrize("algorithm", KEYS)

@@ -16,8 +16,7 @@ from node.base.tls.exposure import certificate_warnings, exposure_warnings
 from node.base.tls.terminator import TlsTerminator
 from node.server.observability.feature_metrics import tls_metrics
 from node.server.tls_setup import load_tls
-from tests.public_ca import CLIENT, SERVER, StandInCa, install
-from tests.unit.base.tls.test_cert_manager_secrets import project
+from tests.public_ca import CLIENT, SERVER, StandInCa, install, project
 
 HOST = "a.mq.example"
 PEERS = "1=127.0.0.1:9500,2=127.0.0.1:9501"
