@@ -129,8 +129,8 @@ def error_of(refused: RequestRefused) -> SqsError:
     return SqsError(_CODE_OF_REASON.get(reason, otherwise), error.message)
 
 
-def no_such_queue() -> SqsError:
-    return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
+def no_such_queue(hint: str = "") -> SqsError:
+    return SqsError("QueueDoesNotExist", f"The specified queue does not exist. {hint}".rstrip())
 
 
 def missing(parameter: str) -> SqsError:

@@ -22,7 +22,9 @@ class QueueListings(QueueOperations):
     async def get_queue_url(self, call: SqsCall) -> Parameters:
         name = required(call.parameters, "QueueName")
         owner = call.parameters.get("QueueOwnerAWSAccountId") or self._resolver.account
-        if owner != self._resolver.account or await self._resolver.find(name, call) is None:
+        if problem := self._resolver.account_problem(owner):
+            raise no_such_queue(problem)
+        if await self._resolver.find(name, call) is None:
             raise no_such_queue()
         return {"QueueUrl": self._resolver.url(name, call)}
 

@@ -77,10 +77,9 @@ class MoveTasks(QueueOperations):
             raise invalid(f"You must use this format to specify the {parameter}: {_ARN_FORMAT}")
         queue = await self._resolver.find_by_arn(arn, call)
         if queue is None:
-            raise SqsError(
-                "ResourceNotFoundException",
-                f"The resource that you specified for the {parameter} parameter doesn't exist.",
-            )
+            text = f"The resource that you specified for the {parameter} parameter doesn't exist."
+            hint = self._resolver.arn_problem(arn)
+            raise SqsError("ResourceNotFoundException", f"{text} {hint}".rstrip())
         return queue
 
     async def _tasks(self, source: SqsQueue, call: SqsCall) -> list[pb.Operation]:

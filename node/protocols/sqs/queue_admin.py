@@ -224,7 +224,9 @@ class QueueAdministration(QueueOperations):
             return ""
         arn = queue_attributes.redrive_policy(text).target_arn
         target = await self._resolver.find_by_arn(arn, call)
-        if self._resolver.name_in(arn) is None:
+        if problem := self._resolver.arn_problem(arn):
+            reason = f"Invalid value for deadLetterTargetArn. {problem}"
+        elif self._resolver.name_in(arn) is None:
             reason = "Invalid value for deadLetterTargetArn."
         elif target is None:
             reason = "Dead letter target does not exist."

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from urllib.parse import unquote
 
+from node.api.auth.options import AuthMode
 from node.api.broker import BrokerApi
 from node.api.names import unescape
 from node.api.queues.calls import Queue, QueueChange
@@ -20,6 +21,7 @@ from node.protocols.sqs.sqs_queue import SqsQueue
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,200}|(?=.*::)[A-Za-z0-9_.:-]{1,200}")
 _ACCOUNT = re.compile(r"[0-9]{12}")
 _ARN = re.compile(r"arn:aws[a-z-]*:sqs:[^:]*:(?P<account>[^:]*):(?P<name>[^:]+|(?=.*::).+)")
+_EMULATOR_ACCOUNT = "000000000000"  # LocalStack and ElasticMQ use it.
 _CACHED_MAX = 4_096
 
 
@@ -47,10 +49,24 @@ class QueueResolver:
             raise missing("QueueUrl")
         rest, _, name = url.rstrip("/").rpartition("/")
         account = rest.rpartition("/")[2]
-        is_other_account = account != self.account and _ACCOUNT.fullmatch(account)
-        if is_other_account or not _NAME.fullmatch(name):
+        if _ACCOUNT.fullmatch(account) and (problem := self.account_problem(account)):
+            raise no_such_queue(problem)
+        if not _NAME.fullmatch(name):
             raise no_such_queue()
         return name
+
+    def account_problem(self, account: str) -> str:
+        """Returns why a request may not name this account, or an empty string."""
+        if account == self.account:
+            return ""
+        if account == _EMULATOR_ACCOUNT and self.api.callers.auth_mode is not AuthMode.REQUIRED:
+            return ""
+        return f"This cluster's account is {self.account}; the setting sqs_account changes it."
+
+    def arn_problem(self, arn: str) -> str:
+        """Returns the `account_problem` of an ARN in a request."""
+        match = _ARN.fullmatch(arn)
+        return "" if match is None else self.account_problem(match["account"])
 
     async def find(self, name: str, call: SqsCall) -> SqsQueue | None:
         if not _NAME.fullmatch(name):
@@ -69,6 +85,8 @@ class QueueResolver:
         return None if queue is None else self.parsed(queue)
 
     async def find_by_arn(self, arn: str, call: SqsCall) -> SqsQueue | None:
+        if self.arn_problem(arn):
+            return None
         return await self.find(self.name_in(arn) or "", call)
 
     async def visible(self, call: SqsCall, prefix: str, after: str, count: int) -> Sequence[Queue]:
@@ -128,9 +146,12 @@ class QueueResolver:
         """Returns None if this is not the ARN of a queue in this account.
 
         The region is ignored, because applications build ARNs from the region of their client.
+        The emulators' account always counts, because stored policies outlast a change of auth_mode.
         """
         match = _ARN.fullmatch(arn)
-        return match["name"] if match is not None and match["account"] == self.account else None
+        if match is None or match["account"] not in (self.account, _EMULATOR_ACCOUNT):
+            return None
+        return match["name"]
 
 
 def _is_named(queue: Queue) -> bool:

@@ -4,9 +4,13 @@ import asyncio
 import json
 import logging
 
+from node.api.auth.options import AuthMode
+from node.api.auth.permissions import Principal
+from node.api.context import RequestContext
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.events.harness import events
-from tests.simulation.sqs.harness import ACCOUNT, FIFO, arn, bodies, fails, with_sqs
+from tests.simulation.harness import simulated
+from tests.simulation.sqs.harness import ACCOUNT, FIFO, Sqs, arn, bodies, fails, with_sqs
 
 
 @with_sqs
@@ -53,6 +57,44 @@ async def test_invalid_names_and_attributes_change_nothing(sqs):
     with fails("InvalidAttributeValue"):
         await sqs.set("_" * 80, DelaySeconds="1", VisibilityTimeout="-1")
     assert await sqs.attributes("_" * 80) == before
+
+
+def calls_naming(sqs, account):
+    """Returns each kind of request that names the account of the queue `dead`."""
+    target = f"arn:aws:sqs:elasticmq:{account}:dead"
+    policy = json.dumps({"deadLetterTargetArn": target, "maxReceiveCount": 1})
+    return (
+        sqs.create("jobs", RedrivePolicy=policy),
+        sqs.call("SendMessage", QueueUrl=f"http://host/{account}/dead", MessageBody="a"),
+        sqs.call("GetQueueUrl", QueueName="dead", QueueOwnerAWSAccountId=account),
+        sqs.call("StartMessageMoveTask", SourceArn=target),
+    )
+
+
+@with_sqs
+async def test_the_account_of_emulators_is_accepted_without_authentication(sqs):
+    sources = ["arn:aws:sqs:us-east-1:000000000000:jobs"]
+    allowed = {"redrivePermission": "byQueue", "sourceQueueArns": sources}
+    url = await sqs.create("dead", RedriveAllowPolicy=json.dumps(allowed))
+    create, send, get_url, move = calls_naming(sqs, "000000000000")
+    await create
+    await send
+    assert bodies(await sqs.receive("dead")) == ["a"]
+    assert await get_url == {"QueueUrl": url}
+    assert "TaskHandle" in await move
+    await sqs.call("DeleteQueue", "jobs")
+    for call in calls_naming(sqs, "999999999999"):
+        with fails(r"\w+", f"{ACCOUNT}; the setting sqs_account"):
+            await call
+
+
+@simulated(nodes=1, auth=AuthMode.REQUIRED)
+async def test_with_authentication_the_error_names_the_setting(cluster):
+    sqs = Sqs(cluster, context=lambda: RequestContext(Principal("operator")))
+    await sqs.create("dead")
+    for call in calls_naming(sqs, "000000000000"):
+        with fails(r"\w+", f"{ACCOUNT}; the setting sqs_account"):
+            await call
 
 
 @with_sqs
