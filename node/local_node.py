@@ -32,6 +32,7 @@ _LAST_LINES = 12
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 PORT_SHARE_VARIABLE = "QUORUMQ_TEST_PORT_SHARE"
 _LOWEST_PORT = 10_000
+_LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "[::]": "[::1]"}
 _recent_ports: deque[int] = deque(maxlen=64)  # The callers that got these may not have bound them.
 
 
@@ -73,11 +74,13 @@ def free_ports(count: int, *, span: int = 1) -> list[int]:
     raise OSError(f"found no {count} free ports between {candidates[0]} and {candidates[-1]}")
 
 
-def is_free(port: int) -> bool:
-    with socket.socket() as probe:
+def is_free(port: int, host: str = "127.0.0.1") -> bool:
+    host = host.strip("[]")
+    (family, *_, address), *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    with socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(("127.0.0.1", port))
+            probe.bind(address)
         except OSError:
             return False
         return True
@@ -125,7 +128,7 @@ class LocalNode:
 
     @property
     def client_endpoint(self) -> str:
-        return str(self.settings["listen"])
+        return self._endpoint("listen")
 
     @property
     def peer_endpoint(self) -> str:
@@ -133,7 +136,7 @@ class LocalNode:
 
     @property
     def metrics_endpoint(self) -> str:
-        return str(self.settings["metrics_listen"])
+        return self._endpoint("metrics_listen")
 
     @property
     def http_url(self) -> str:
@@ -148,17 +151,17 @@ class LocalNode:
     @property
     def kafka_endpoint(self) -> str:
         """Returns `host:port` for Kafka clients, or "" if there is no Kafka port."""
-        return str(self.settings.get("kafka_listen", ""))
+        return self._endpoint("kafka_listen")
 
     @property
     def amqp_endpoint(self) -> str:
         """Returns `host:port` for AMQP clients, or "" if there is no AMQP port."""
-        return str(self.settings.get("amqp_listen", ""))
+        return self._endpoint("amqp_listen")
 
     @property
     def redis_endpoint(self) -> str:
         """Returns `host:port` for Redis clients, or "" if there is no Redis port."""
-        return str(self.settings.get("redis_listen", ""))
+        return self._endpoint("redis_listen")
 
     @property
     def redis_url(self) -> str:
@@ -174,7 +177,7 @@ class LocalNode:
     @property
     def openwire_endpoint(self) -> str:
         """Returns `host:port` for JMS clients, or "" if there is no OpenWire port."""
-        return str(self.settings.get("openwire_listen", ""))
+        return self._endpoint("openwire_listen")
 
     @property
     def openwire_url(self) -> str:
@@ -184,7 +187,7 @@ class LocalNode:
     @property
     def stomp_endpoint(self) -> str:
         """Returns `host:port` for STOMP clients, or "" if there is no STOMP port."""
-        return str(self.settings.get("stomp_listen", ""))
+        return self._endpoint("stomp_listen")
 
     @property
     def stomp_url(self) -> str:
@@ -199,7 +202,7 @@ class LocalNode:
     @property
     def mqtt_endpoint(self) -> str:
         """Returns `host:port` for MQTT clients, or "" if there is no MQTT port."""
-        return str(self.settings.get("mqtt_listen", ""))
+        return self._endpoint("mqtt_listen")
 
     @property
     def mqtt_url(self) -> str:
@@ -211,8 +214,13 @@ class LocalNode:
         """Returns the URL for MQTT over WebSocket, or "" if there is no such port."""
         return self._url("mqtt_websocket_listen", "ws", "wss")
 
+    def _endpoint(self, setting: str) -> str:
+        """Returns where a program on this machine reaches a listener, or "" if it is disabled."""
+        host, colon, port = str(self.settings.get(setting) or "").rpartition(":")
+        return f"{_LOOPBACK_HOSTS.get(host, host)}{colon}{port}"
+
     def _url(self, setting: str, plain: str = "http", encrypted: str = "https") -> str:
-        endpoint = self.settings.get(setting)
+        endpoint = self._endpoint(setting)
         scheme = encrypted if self.settings.get("tls_cert_file") else plain
         return f"{scheme}://{endpoint}" if endpoint else ""
 

@@ -104,6 +104,28 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     assert is_free(port)
 
 
+async def test_all_protocols_listen_on_the_given_host(port: int) -> None:
+    host = "127.0.0.2"
+    async with dev(f"--port={port}", f"--host={host}", "--all") as (process, banner):
+        assert f"  export QUORUMQ_SERVERS={host}:{port}\n" in banner
+        ports = [port, *(port + offset for offset in OPTIONAL_PORT_OFFSETS.values())]
+        assert not any(is_free(one, host) for one in ports)
+        assert all(map(is_free, ports))
+        async with await connect(f"{host}:{port}") as client:
+            (node,) = (await client.admin.metadata()).nodes
+        assert node.client_endpoint == f"{host}:{port}"
+        process.send_signal(signal.SIGINT)
+        assert await process.wait() == 0
+
+
+@pytest.mark.parametrize("host", ["192.0.2.1", "a b", ""])
+async def test_the_host_must_be_an_address_of_this_machine(
+    host: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert root.run(["dev", f"--host={host}"]) == 2
+    assert "is not an address of this machine" in capsys.readouterr().err
+
+
 async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disabled(
     port: int,
 ) -> None:

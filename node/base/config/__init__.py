@@ -18,6 +18,7 @@ from node.base.config.checks import check, ports_overlap
 from node.base.config.memory import sized_settings, worker_memory_limit
 from node.base.config.settings import (
     ACTIVEMQ_LISTENERS,
+    ANY_HOST,
     MQTT_LISTENERS,
     NODE_ID_MAX,
     PROTOCOLS,
@@ -28,19 +29,23 @@ from node.base.config.settings import (
     Settings,
     default_of,
     flag_of,
+    names_any_host,
     shown_default,
     table,
     variable_of,
 )
 from node.base.config.sources import read_settings
+from node.base.config.standalone import is_member, with_standalone_defaults
 from node.base.config.values import port_of
 
 __all__ = [
     "ACTIVEMQ_LISTENERS",
+    "ANY_HOST",
     "MQTT_LISTENERS",
     "NODE_ID_MAX",
     "PROTOCOLS",
     "SETTINGS",
+    "WILDCARD_HOSTS",
     "WORKERS_DIRECTORY",
     "WORKERS_MAX",
     "ConfigError",
@@ -48,6 +53,8 @@ __all__ = [
     "default_of",
     "flag_of",
     "load",
+    "load_standalone",
+    "names_any_host",
     "shown_default",
     "table",
     "variable_of",
@@ -134,6 +141,16 @@ def load(
 ) -> NodeConfig:
     """Reads all sources. `flags` are keyed by field name, and None means not given."""
     return NodeConfig(**sized_settings(read_settings(flags or {}, environment, file)))
+
+
+def load_standalone(
+    flags: Mapping[str, object], environment: Mapping[str, str], file: Path | None
+) -> NodeConfig | None:
+    """Like `load`, with the defaults of standalone.py. Returns None for a member's settings."""
+    given = read_settings(flags, environment, file)
+    if is_member(given, environment):
+        return None
+    return NodeConfig(**sized_settings(with_standalone_defaults(given)))
 
 
 def _port_after(name: str, endpoint: str, worker: int) -> str:

@@ -21,9 +21,10 @@ from node.base.config.settings import (
     Settings,
     default_of,
     flag_of,
+    names_any_host,
     variable_of,
 )
-from node.base.config.values import port_of
+from node.base.config.values import is_loopback, port_of
 
 
 def check(config: Settings) -> None:
@@ -92,12 +93,16 @@ def _check_network(config: Settings) -> None:
             if ports_overlap(endpoint, other_endpoint):
                 raise ConfigError(name, f"{endpoint} is the same port as {other}")
         listening[endpoint] = name
+    # Only then does the host at which a client has reached this node lead to the others too.
+    is_one_machine = all(map(is_loopback, config.peers.values()))
     for name, endpoint in (
         ("advertise", config.advertise),
         ("peer_advertise", config.peer_advertise),
         *((f"{one.setting}_advertise", one.advertise) for one in config.protocol_listeners),
         *([("worker_advertise", config.worker_advertise)] if config.worker_listen else []),
     ):
+        if is_one_machine and names_any_host(endpoint) and name != "peer_advertise":
+            continue
         if endpoint.rsplit(":", 1)[0] in WILDCARD_HOSTS:
             raise ConfigError(name, f"{endpoint} is no address that others can reach: set {name}")
 

@@ -30,15 +30,17 @@ _NAME_SIMILARITY_MIN = 0.75
 def near_miss_warnings(environment: Mapping[str, str]) -> Iterator[str]:
     """Yields a warning for each such variable. It omits the value, which may be a secret."""
     for variable, value in sorted(environment.items()):
-        if not value or variable in _KNOWN_VARIABLES:
-            continue
-        if _SERVICE_VARIABLE.search(variable) or _SERVICE_PORT.match(f"{variable}={value}"):
-            continue
-        if meant := _closest_setting(variable):
+        meant = closest_setting(variable, value)
+        if value and meant and variable not in _KNOWN_VARIABLES:
             yield f"{variable} is not a setting and is ignored; did you mean {variable_of(meant)}?"
 
 
-def _closest_setting(variable: str) -> str | None:
+def closest_setting(variable: str, value: str) -> str | None:
+    """Returns the name of the setting or the client's option that a variable is meant to be."""
+    if variable in _KNOWN_VARIABLES:
+        return variable.removeprefix(ENVIRONMENT_PREFIX).lower()
+    if _SERVICE_VARIABLE.search(variable) or _SERVICE_PORT.match(f"{variable}={value}"):
+        return None
     prefix, _, name = re.sub(r"[\W_]+", "_", variable.strip().lower()).partition("_")
     if _similarity(f"{prefix}_", ENVIRONMENT_PREFIX.lower()) < _PREFIX_SIMILARITY_MIN:
         return None

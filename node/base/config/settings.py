@@ -27,6 +27,8 @@ PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
+# As the host of an advertised address, this stands for whichever one a client has connected to.
+ANY_HOST = "*"
 NODE_ID_MAX = (1 << 31) - 1
 WORKERS_MAX = 32
 NO_PATH = Path()
@@ -198,7 +200,10 @@ class Settings:
     # --- network
     listen: str = _endpoint("127.0.0.1:9400", "Listen address for client connections.")
     advertise: str = _endpoint(
-        "", "Address that clients use to reach this node.", shown="`listen`, if it names a host"
+        "",
+        "Address that clients use to reach this node. If all nodes are on one machine, the host `*`"
+        " means the one to which each client has connected.",
+        shown="`listen`, if it names a host",
     )
     worker_listen: str = _listen(
         "First of a range of additional client ports, one per worker. Client libraries then send"
@@ -695,6 +700,11 @@ SETTINGS: tuple[Field[Any], ...] = tuple(one for one in fields(Settings) if one.
 def default_of(name: str) -> Any:
     """Returns a setting's default, for components that are built without a NodeConfig."""
     return next(setting.default for setting in SETTINGS if setting.name == name)
+
+
+def names_any_host(endpoint: str) -> bool:
+    """Returns whether an advertised address has ANY_HOST, so that no client can dial it."""
+    return endpoint.startswith(f"{ANY_HOST}:")
 
 
 def flag_of(name: str) -> str:

@@ -134,6 +134,14 @@ def parse_endpoint(value: object) -> str:
     return f"{host}:{int(port)}"
 
 
+def is_loopback(endpoint: str) -> bool:
+    host = endpoint.rpartition(":")[0].strip("[]").lower()
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def parse_host_patterns(value: object) -> tuple[str, ...]:
     """Parses host names that are separated by commas, or an array of them."""
     patterns = tuple(name.lower() for name in parse_names(value))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterator, Sequence
 
-from node.base.config import NodeConfig
+from node.base.config import ANY_HOST, NodeConfig
+from node.base.config.values import is_loopback
 from node.base.tls.certificates import is_among
 from node.base.tls.material import TlsMaterial
 
@@ -25,7 +25,7 @@ def exposure_warnings(config: NodeConfig) -> Iterator[str]:
     ports = [(setting, getattr(config, setting)) for setting in _WITHOUT_TLS]
     ports += [(f"{one.setting}_listen", one.listen) for one in config.protocol_listeners]
     ports.append(("worker_listen", config.worker_listen))
-    exposed = [(setting, at) for setting, at in ports if at and not _is_loopback(at)]
+    exposed = [(setting, at) for setting, at in ports if at and not is_loopback(at)]
     for setting, endpoint in exposed:
         if config.tls_mode != "required":
             risk = _WITHOUT_TLS.get(setting, _PROTOCOL_WITHOUT_TLS)
@@ -53,6 +53,7 @@ def host_warnings(config: NodeConfig, certified_hosts: Sequence[str]) -> Iterato
     listeners = config.protocol_listeners
     settings = {_host(one.advertise): f"{one.setting}_advertise" for one in listeners}
     settings[_host(config.advertise)] = "advertise"
+    settings.pop(ANY_HOST, None)
     for host, setting in settings.items():
         if not is_among(host, certified_hosts):
             yield (
@@ -63,10 +64,3 @@ def host_warnings(config: NodeConfig, certified_hosts: Sequence[str]) -> Iterato
 
 def _host(endpoint: str) -> str:
     return endpoint.rpartition(":")[0].strip("[]").lower()
-
-
-def _is_loopback(endpoint: str) -> bool:
-    try:
-        return ipaddress.ip_address(_host(endpoint)).is_loopback
-    except ValueError:
-        return _host(endpoint) == "localhost"

@@ -1,4 +1,4 @@
-"""`quorumq dev` runs a development cluster on fixed loopback ports."""
+"""`quorumq dev` runs a development cluster on fixed ports."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import itertools
 import os
 import shlex
 import signal
+import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +20,8 @@ import uvloop
 
 from cluster.tasks import TaskGroup
 from node.base import config, startup
+from node.base.config.standalone import STANDARD_PORTS
+from node.base.config.values import ValueRefused, is_loopback, parse_endpoint
 from node.base.encryption.key_file import create_key_file
 from node.base.system_calls import port_lock
 from node.cli.framework import failures, option
@@ -30,7 +33,7 @@ from node.cli.nodes.dev_directory import (
     NODES_MAX,
     OPTIONAL_PORT_OFFSETS,
     PORT_MAX,
-    STANDARD_PORTS,
+    PROTOCOL_FLAGS,
     STANDBY_PORT_OFFSET,
     DevLayout,
 )
@@ -52,6 +55,20 @@ _NODE_ENVIRONMENT = {
 }
 
 
+def _parse_host(_context: click.Context, _option: click.Parameter, text: str) -> str:
+    """Returns the host as it is written in front of a port."""
+    name = text.strip().strip("[]")
+    host = f"[{name}]" if ":" in name else name
+    try:
+        parse_endpoint(f"{host}:{DEFAULT_PORT}")
+        (family, *_, address), *_ = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
+        with socket.socket(family) as probe:
+            probe.bind(address)
+    except (ValueRefused, OSError, UnicodeError):
+        raise click.BadParameter(f"{text!r} is not an address of this machine") from None
+    return host
+
+
 @click.command("dev")
 @click.option(
     "--nodes",
@@ -69,6 +86,13 @@ _NODE_ENVIRONMENT = {
     help="First client port. SQS ports are 60 higher, console ports 80, peer ports 100 and metrics"
     f" ports 200. Default: {DEFAULT_PORT}, or the port saved in --data-dir.",
 )
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    metavar="ADDRESS",
+    callback=_parse_host,
+    help="Listen for clients on this address, or with 0.0.0.0 on all. Default: 127.0.0.1.",
+)
 @option.flag(
     "--secure",
     help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
@@ -77,6 +101,7 @@ _NODE_ENVIRONMENT = {
     "--encrypted",
     help="Encrypt the nodes' data, with a new key in encryption.key. Saved in --data-dir.",
 )
+@option.flag("--all", "all_protocols", help="Serve every protocol. Saved in --data-dir.")
 @option.flag(
     "--kafka",
     help=f"Serve Kafka clients, from port {STANDARD_PORTS['kafka_listen']} on, or from 40 above"
@@ -120,11 +145,13 @@ def command(
     nodes: int | None,
     data_dir: Path | None,
     port: int | None,
+    host: str,
+    all_protocols: bool,
     definitions: BinaryIO | None,
     settings: tuple[str, ...],
     **features: bool,
 ) -> None:
-    """Run a development cluster on 127.0.0.1 until interrupted.
+    """Run a development cluster until interrupted.
 
     On the default ports, other commands and quorumq.connect() need no address.
 
@@ -132,6 +159,8 @@ def command(
     SIGUSR1 to this command restarts the node.
     """
     overrides = dict(parse_pairs(settings, option="--set"))
+    if all_protocols:
+        features |= dict.fromkeys(PROTOCOL_FLAGS, True)
     source = None
     if definitions is not None:
         from node.cli.definitions.source import DefinitionsSource  # It imports most of the broker.
@@ -148,13 +177,13 @@ def command(
             for name in layout.disabled_listeners():
                 overrides.setdefault(f"{name}_listen", "")
             with contextlib.ExitStack() as stack:
-                members = stack.enter_context(_prepared_nodes(directory, layout, overrides))
+                members = stack.enter_context(_prepared_nodes(directory, layout, host, overrides))
                 standby = None
                 if layout.standby:
                     standby_dir = directory / "standby"
                     standby_layout = layout.of_standby()
                     standby_nodes = stack.enter_context(
-                        _prepared_nodes(standby_dir, standby_layout, overrides)
+                        _prepared_nodes(standby_dir, standby_layout, host, overrides)
                     )
                     standby = DevStandby(standby_dir, standby_layout, standby_nodes, members)
                 dev_directory.save_layout(directory, layout)
@@ -166,27 +195,29 @@ def command(
 
 @contextlib.contextmanager
 def _prepared_nodes(
-    directory: Path, layout: DevLayout, overrides: dict[str, str]
+    directory: Path, layout: DevLayout, host: str, overrides: dict[str, str]
 ) -> Iterator[list[LocalNode]]:
     """Yields the nodes of one cluster, with their ports reserved and their certificates issued."""
-    nodes = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
-    with _reserved_ports(layout, nodes):
+    nodes = [_define_node(directory, layout, host, i, overrides) for i in layout.node_ids]
+    with _reserved_ports(layout, host, nodes):
         directory.mkdir(exist_ok=True)
         if layout.secure:
-            dev_directory.prepare_certificates(directory, layout)
+            dev_directory.prepare_certificates(directory, layout, host)
         if layout.encrypted and not dev_directory.key_file(directory).exists():
             create_key_file(dev_directory.key_file(directory))
         yield nodes
 
 
 def _define_node(
-    directory: Path, layout: DevLayout, node_id: int, overrides: dict[str, str]
+    directory: Path, layout: DevLayout, host: str, node_id: int, overrides: dict[str, str]
 ) -> LocalNode:
-    addresses = {name: f"127.0.0.1:{port}" for name, port in layout.ports(node_id).items()}
+    ports = layout.ports(node_id)
+    addresses = {name: f"{_host_of(name, host)}:{port}" for name, port in ports.items()}
+    advertised_host = config.ANY_HOST if host in config.WILDCARD_HOSTS else host
     peers = (f"{i}=127.0.0.1:{layout.ports(i)['peer_listen']}" for i in layout.node_ids)
     managed = {
         **addresses,
-        "advertise": addresses["listen"],
+        "advertise": f"{advertised_host}:{ports['listen']}",
         "peer_advertise": addresses["peer_listen"],
         "peers": ",".join(peers),
         "node_id": node_id,
@@ -212,8 +243,13 @@ def _define_node(
     )
 
 
+def _host_of(setting: str, host: str) -> str:
+    """Peers stay on loopback, because their addresses are stored and only they need them."""
+    return "127.0.0.1" if setting == "peer_listen" else host
+
+
 @contextlib.contextmanager
-def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]:
+def _reserved_ports(layout: DevLayout, host: str, nodes: list[LocalNode]) -> Iterator[None]:
     """Checks that the ports are free, and keeps other `quorumq dev` processes from using them.
 
     Otherwise a second cluster could start on the ports of a killed node, and clients would reach
@@ -221,22 +257,23 @@ def _reserved_ports(layout: DevLayout, nodes: list[LocalNode]) -> Iterator[None]
     """
     with contextlib.ExitStack() as locks:
         for node_id in layout.node_ids:
-            for port in layout.ports(node_id).values():
-                if owner := _reserve(port, locks):
+            for setting, port in layout.ports(node_id).items():
+                own_host = _host_of(setting, host)
+                if owner := _reserve(own_host, port, locks):
                     raise startup.PortInUse(
-                        f"127.0.0.1:{port} is in use by {owner}; stop it, or start a new cluster"
+                        f"{own_host}:{port} is in use by {owner}; stop it, or start a new cluster"
                         " with --port"
                     )
         for setting, node in itertools.product(OPTIONAL_PORT_OFFSETS, nodes):
             if setting not in node.settings:
                 port = layout.optional_port(setting, node.node_id)
-                while _reserve(port, locks):
+                while _reserve(host, port, locks):
                     (port,) = free_ports(1)
-                node.settings[setting] = f"127.0.0.1:{port}"
+                node.settings[setting] = f"{host}:{port}"
         yield
 
 
-def _reserve(port: int, locks: contextlib.ExitStack) -> str:
+def _reserve(host: str, port: int, locks: contextlib.ExitStack) -> str:
     """Returns who uses the port, or an empty string if it is now reserved."""
     with contextlib.ExitStack() as attempt:
         try:
@@ -245,7 +282,7 @@ def _reserve(port: int, locks: contextlib.ExitStack) -> str:
             if error.errno != errno.EADDRINUSE:
                 raise
             return "another `quorumq dev`"
-        if not is_free(port):
+        if not is_free(port, host):
             return "another process"
         locks.push(attempt.pop_all())
     return ""
@@ -365,6 +402,7 @@ class DevSupervisor:
                 f" {scheme}://{node.metrics_endpoint}/metrics  pid {node.pid}"
                 for node in self._nodes
             ),
+            *self._exposure_lines(),
             *self._console_lines(),
             *self._sqs_lines(),
             *self._kafka_lines(),
@@ -395,6 +433,16 @@ class DevSupervisor:
             "\nPress Ctrl-C to stop.",
         ]
         return "\n".join(lines)
+
+    def _exposure_lines(self) -> Iterator[str]:
+        settings = self._nodes[0].settings
+        listen = str(settings["listen"])
+        if is_loopback(listen):
+            return
+        host, _, _ = listen.rpartition(":")
+        yield f"\nAll ports for clients listen on {host}."
+        if settings.get("auth_mode") != "required":
+            yield "They are unprotected: anyone who reaches them can read and delete all data."
 
     def _console_lines(self) -> Iterator[str]:
         first, *others = self._nodes

@@ -5,13 +5,15 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from node.base.config import ACTIVEMQ_LISTENERS, MQTT_LISTENERS
+from node.base.config import ACTIVEMQ_LISTENERS, MQTT_LISTENERS, WILDCARD_HOSTS
+from node.base.config.standalone import STANDARD_PORTS
 from node.base.tls.certificates import TlsFileError
 from node.base.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 from node.cli.framework import failures
@@ -32,21 +34,12 @@ OPTIONAL_PORT_OFFSETS = {
     "mqtt_listen": 220,
     "mqtt_websocket_listen": 240,
 }
-STANDARD_PORTS = {
-    "kafka_listen": 9092,
-    "amqp_listen": 5672,
-    "redis_listen": 6379,
-    "stomp_listen": 61613,
-    "stomp_websocket_listen": 61614,
-    "openwire_listen": 61616,
-    "mqtt_listen": 1883,
-    "mqtt_websocket_listen": 8083,
-}
 # ActiveMQ's standard ports are adjacent, so those of the next node cannot be one higher.
 _STANDARD_PORT_STEPS = {f"{name}_listen": 10 for name in ACTIVEMQ_LISTENERS}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
 STANDBY_PORT_OFFSET = 1000
-_FEATURES = ("secure", "kafka", "amqp", "redis", "activemq", "mqtt", "standby", "encrypted")
+PROTOCOL_FLAGS = ("kafka", "amqp", "redis", "activemq", "mqtt")
+_FEATURES = ("secure", *PROTOCOL_FLAGS, "standby", "encrypted")
 _LAYOUT_FILE = "dev.json"
 
 
@@ -160,15 +153,16 @@ def key_file(directory: Path) -> Path:
     return directory / "encryption.key"
 
 
-def prepare_certificates(directory: Path, layout: DevLayout) -> None:
+def prepare_certificates(directory: Path, layout: DevLayout, host: str) -> None:
     """Creates the CA and the root token once, and new node certificates at every start."""
     tls = tls_directory(directory)
+    own_name = socket.gethostname() if host in WILDCARD_HOSTS else host.strip("[]")
     try:
         if not tls.ca_file.exists():
             tls.initialize({})
         for node_id in layout.node_ids:
             issue = tls.renew_node if node_id in tls.node_ids() else tls.issue_node
-            issue(node_id, LOOPBACK_HOSTS)
+            issue(node_id, (*LOOPBACK_HOSTS, own_name))
     except (TlsFileError, ValueError) as error:
         raise _rejected(str(error)) from None
 

@@ -6,6 +6,7 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from node.api.broker import BrokerApi
+from node.base.config import ANY_HOST
 
 
 class BrokerAddress(NamedTuple):
@@ -20,12 +21,19 @@ class BrokerAddress(NamedTuple):
 class KafkaBrokers:
     """Lists the nodes that have a listener. Each worker of a node is a broker of its own."""
 
-    def __init__(self, api: BrokerApi, node_id: int, listener: str, advertised: str) -> None:
+    def __init__(
+        self, api: BrokerApi, node_id: int, listener: str, advertised: str, local_host: str = ""
+    ) -> None:
         """`listener` is `kafka` or `kafka:NAME`, and `advertised` is its address on this node."""
         self.listener = listener
         self._api = api
         self._node_id = node_id
         self._advertised = advertised
+        self._local_host = local_host
+
+    def reached_at(self, local_host: str) -> KafkaBrokers:
+        """Returns the list for a client of this IP address, which replaces the host `*`."""
+        return KafkaBrokers(self._api, self._node_id, self.listener, self._advertised, local_host)
 
     def live(self) -> dict[int, BrokerAddress]:
         """Returns the reachable nodes by id, in ascending order. This one is always included."""
@@ -49,16 +57,17 @@ class KafkaBrokers:
         own_id = self._node_id
         own_endpoint = self._advertised
         # The catalog learns this node's address up to a second after it has started.
-        found = {own_id: _address(own_id, own_endpoint, "")}
+        found = {own_id: self._address(own_id, own_endpoint, "")}
         listeners = self._api.admin.topology.listeners(self.listener)
         for node_id, endpoint, zone, is_reachable in listeners:
             if node_id == own_id:
-                found[node_id] = _address(node_id, own_endpoint, zone)
+                found[node_id] = self._address(node_id, own_endpoint, zone)
             elif endpoint and (is_reachable or with_unreachable):
-                found[node_id] = _address(node_id, endpoint, zone)
+                found[node_id] = self._address(node_id, endpoint, zone)
         return dict(sorted(found.items()))
 
-
-def _address(node_id: int, endpoint: str, zone: str) -> BrokerAddress:
-    host, _, port = endpoint.rpartition(":")
-    return BrokerAddress(node_id, host.strip("[]"), int(port), zone or None)
+    def _address(self, node_id: int, endpoint: str, zone: str) -> BrokerAddress:
+        host, _, port = endpoint.rpartition(":")
+        if host == ANY_HOST:
+            host = self._local_host
+        return BrokerAddress(node_id, host.strip("[]"), int(port), zone or None)

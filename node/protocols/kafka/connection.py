@@ -9,6 +9,7 @@ routes may overlap. A *bare* frame is a SASL message without a Kafka header.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Mapping
 from functools import partial
@@ -72,6 +73,11 @@ class KafkaConnection(PipelinedConnection):
         self._window = server.node.api.publisher.new_window(self.activity)
         self._fetch: KafkaCall | None = None  # the latest
         self.expect_login(LOGIN_S_MAX)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        local_host, *_ = transport.get_extra_info("sockname") or ("",)
+        self._brokers = self._brokers.reached_at(local_host)
+        super().connection_made(transport)
 
     def start_requests(self) -> bool:
         try:

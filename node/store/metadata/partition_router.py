@@ -27,6 +27,7 @@ from cluster.api import (
 )
 from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup
+from node.base.config import names_any_host
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, not_enabled
 from node.base.rpc.fan_out import ask_all
@@ -277,7 +278,7 @@ class PartitionRouter:
         return pb.Leader(
             node_id=self.catalog.machine_of(node_id),
             worker=worker_of(self.catalog, node_id),
-            client_endpoint="" if member is None else member.advertised,
+            client_endpoint="" if member is None else client_endpoint(member.advertised),
             leader_epoch=term,
         )
 
@@ -595,6 +596,11 @@ def _peer_method(path: str) -> PeerMethod[wire.OperationRequest, wire.OperationR
 
 
 @lru_cache(maxsize=1024)  # Every batch calls this.
+def client_endpoint(advertised: str) -> str:
+    """Returns the address to which clients are sent. Without one, they keep using their own."""
+    return "" if names_any_host(advertised) else advertised
+
+
 def full_name(name: str) -> str:
     """Returns the name in the form `namespace/name`. Raises RequestRefused BAD_NAME."""
     full = name if "/" in name else f"default/{name}"

@@ -9,7 +9,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.store.metadata.catalog_access import CatalogAccess, shown
-from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.partition_router import PartitionRouter, client_endpoint, full_name
 from node.store.metadata.topics.model import INTERNAL_TOPICS, Topic
 from node.store.metadata.topics.topic_settings import with_defaults
 from node.store.metadata.workers import by_node
@@ -50,7 +50,7 @@ class MetadataService:
             nodes=[
                 pb.NodeEndpoint(node_id=node_id, client_endpoint=endpoint, zone=workers[0].zone)
                 for node_id, workers in by_node(catalog, alive).items()
-                for endpoint in dict.fromkeys(worker.advertised for worker in workers)
+                for endpoint in dict.fromkeys(client_endpoint(one.advertised) for one in workers)
             ],
             topics=[row for name in request.topics if (row := rows[name]) is not None],
             controller=self._router.leader(CONTROLLER_GROUP_ID),

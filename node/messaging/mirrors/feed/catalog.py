@@ -33,6 +33,7 @@ from node.store.metadata.objects import model as objects
 from node.store.metadata.objects.group_records import record_of
 from node.store.metadata.objects.model import StoredObject
 from node.store.metadata.objects.schedule_sessions import awaited_session
+from node.store.metadata.partition_router import client_endpoint
 from node.store.metadata.routing.model import StoredExchange
 from node.store.metadata.topics.model import NamedProducer, Subscription, Topic, is_short_name
 from node.v1 import mirror_feed_pb2 as pb
@@ -147,10 +148,11 @@ class CatalogFeed:
         selection = checked_selection(request.config)
         if request.name:
             selection = await attached_selection(self._context, request.name)
+        endpoints = (client_endpoint(member.advertised) for member in catalog.machines())
         response = pb.ReadCatalogResponse(
             cluster_id=catalog.cluster_id,
             machine_version=catalog.counters.machine_version,
-            endpoints=(member.advertised for member in catalog.machines()),
+            endpoints=filter(None, endpoints),
             next_producer_id=catalog.numbers.next_producer_id,
             changes=catalog.mirror_counters.changes,
             time_ms=arrived_at_ms,
