@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint lint-darwin released format test test-integration test-in-process test-all \
-  test-summary coverage lint-benchmarks stress test-install test-compatibility \
+  test-summary coverage lint-benchmarks stress test-install test-image test-compatibility \
   stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-redis test-redis-parity test-benchmarks \
   test-activemq test-activemq-parity test-amqp10 test-amqp10-parity test-mqtt soak demo cluster wheels lock clean
@@ -145,6 +145,9 @@ test-benchmarks: setup lint-benchmarks ## Run every benchmark scenario at a smal
 
 test-install: setup ## Test installation into empty environments (needs a package index)
 	$(PYTEST) --numprocesses 2 --dist worksteal tests/install
+
+test-image: setup ## Build the Dockerfile and run its default command (needs root, buildah and debootstrap)
+	$(PY) -m pytest -q tests/image
 
 test-compatibility: setup ## Test data and programs of earlier releases (needs the git history)
 	$(PYTEST_REAL_NODES) tests/compatibility

@@ -14,7 +14,7 @@ import random
 import secrets
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -34,6 +34,7 @@ from cluster.api import (
     UnknownMachineVersion,
 )
 from cluster.controller import commands as c
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.identity import Identity
 from cluster.interfaces import (
     CorruptEntry,
@@ -47,6 +48,7 @@ from cluster.space import ClaimedTotals
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node.api.auth.options import SecurityOptions
+from node.api.broker import BrokerApi
 from node.api.mqtt.parts import SubscriptionLimits
 from node.base import startup
 from node.base.background.timing import poll_until
@@ -114,6 +116,9 @@ _SHOWN_LIMITS = (
     "read_ahead_bytes_max",
 )
 
+# This runs at each start of a node without peers, which is not ready until it has returned.
+SetUp = Callable[[BrokerApi], Awaitable[None]]
+
 
 class SystemClock:
     """Implements cluster.interfaces.Clock."""
@@ -149,8 +154,14 @@ class Node:
     that `stop` can follow a failed start. `failure` receives the error that forces a stop.
     """
 
-    def __init__(self, config: NodeConfig, supervision: Supervision | None = None) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        supervision: Supervision | None = None,
+        set_up: SetUp | None = None,
+    ) -> None:
         self.config = config
+        self._set_up = set_up
         self._supervision = supervision
         self._is_worker = supervision is not None
         self._is_retiring = supervision is not None and supervision.is_retiring
@@ -238,11 +249,18 @@ class Node:
         if self._encryption is not None:
             self._tasks.start(self._encryption.convert(), name="conversion")
             self._tasks.start(_raise_format_after_upgrade(folder, broker), name="folder format")
+        logger.info("this node serves clients at %s", config.listen)
+        await self._become_ready(broker, services)
+
+    async def _become_ready(self, broker: Broker, services: Services) -> None:
+        config = self.config
+        if self._set_up is not None:
+            await poll_until(partial(_has_every_feature, broker), interval_s=0.02)
+            await self._set_up(services.api)
         advertised = partial(
             await_advertised, broker.catalog, config.node_id, config.protocol_endpoints
         )
         self._tasks.start(self.health.follow(broker.cluster, advertised), name="health")
-        logger.info("this node serves clients at %s", config.listen)
 
     def _services(self, folder: DataFolder, broker: Broker, watch: DiskWatch) -> Services:
         config = self.config
@@ -474,7 +492,9 @@ class Node:
             self.failure.set_result(error)
 
 
-async def run(config: NodeConfig, supervision: Supervision | None = None) -> int:
+async def run(
+    config: NodeConfig, supervision: Supervision | None = None, set_up: SetUp | None = None
+) -> int:
     """Serves until a signal or a failure, and returns the exit code. Raises StartupError.
 
     A second signal ends the process at once; for a worker, the supervisor does that. A node that
@@ -497,7 +517,7 @@ async def run(config: NodeConfig, supervision: Supervision | None = None) -> int
         for warning in exposure_warnings(config):
             logger.warning("%s", warning)
     while True:
-        node = Node(config, supervision)
+        node = Node(config, supervision, set_up)
         attach(node)
         error = await _run_until(node, signalled)
         attach(None)
@@ -649,6 +669,11 @@ def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:
 
 def _key_source(config: NodeConfig) -> KeySource | None:
     return KeySource.of(config.encryption_key_file, config.encryption_key_command)
+
+
+def _has_every_feature(broker: Broker) -> bool:
+    has_leader = broker.cluster.leader_of(CONTROLLER_GROUP_ID) is not None
+    return has_leader and broker.catalog.counters.machine_version >= features.MACHINE_VERSION
 
 
 async def _raise_format_after_upgrade(folder: DataFolder, broker: Broker) -> None:

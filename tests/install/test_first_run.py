@@ -61,7 +61,9 @@ def test_the_readme_and_the_fixtures(tmp_path: Path, dist: Path, version: str) -
     assert environment.run("python", "-V").startswith(f"Python {version}.")
     environment.install(*dist.glob("quorumq_server-*.whl"), "pytest")
     introduction = (ROOT / "README.md").read_text().partition("\n## ")[0]
-    start, *commands = re.findall(r"^    ([^#\n]*quorumq [^#\n]*)", introduction, re.MULTILINE)
+    start, *commands = re.findall(
+        r"^    (?!docker| )([^#\n]*quorumq [^#\n]*)", introduction, re.MULTILINE
+    )
     program, *arguments = start.split()
     (tmp_path / "cluster.py").touch()  # The user's own modules must not hide the server's.
     port, banner = free_base_port(), tmp_path / "dev.out"

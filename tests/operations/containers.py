@@ -69,6 +69,7 @@ class Image:
     workdir: str = "/"
     entrypoint: list[str] = field(default_factory=list)
     arguments: list[str] = field(default_factory=list)
+    healthcheck: list[str] = field(default_factory=list)
 
     def path(self, inside: str) -> Path:
         return self.root / os.path.join(self.workdir, inside).lstrip("/")
@@ -132,6 +133,8 @@ def build_image(folder: Path) -> Image:
                 image.entrypoint = json.loads(rest)
             case "CMD", _:
                 image.arguments = json.loads(rest)
+            case "HEALTHCHECK", _:
+                image.healthcheck = json.loads(rest.partition(" CMD ")[2])
             case _:
                 assert instruction in ("EXPOSE", "VOLUME"), line
     return image
@@ -259,6 +262,10 @@ class Container:
 
     def start(self, name: str, program: Sequence[str]) -> None:
         self.process = self._network.start(name, self._command(program), env=self._environment)
+
+    def is_healthy(self) -> bool:
+        """Runs the image's HEALTHCHECK."""
+        return self.run(*self._image.healthcheck, check=False).returncode == 0
 
     def stop(self, timeout_s: float) -> int:
         self.process.terminate()

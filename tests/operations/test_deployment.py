@@ -36,6 +36,12 @@ from tests.operations.kubernetes import (
     http_request,
 )
 from tests.operations.programs import conda_program
+from tests.operations.standalone import (
+    DEFINITIONS,
+    check_standalone_node,
+    use_every_protocol,
+    wait_until_container_is_healthy,
+)
 from tests.tidy.source import ROOT
 
 pytestmark = pytest.mark.timeout(900)  # The first test builds the image and installs programs.
@@ -176,6 +182,7 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls,
         assert name == "node-1" or not is_healthy("node-1")
         node.start(name, [*image.entrypoint, *image.arguments])
     wait_until(lambda: all(map(is_healthy, nodes)), "the health checks")
+    assert nodes["node-1"].is_healthy()
 
     host = Container(network, image, environment, mounts, on_host=True)
     assert round_trip(host) == [30, list(quorumq.DEFAULT_SERVERS)]
@@ -200,6 +207,79 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls,
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
     assert round_trip(host)[0] == 90
+
+
+def single_container(network, image, environment, *mounts):
+    """Returns a container with the volume `data`, which later containers get again."""
+    volume = network.folder / "data"
+    if not volume.exists():
+        subprocess.run(["cp", "--archive", image.path("/var/lib/quorumq"), volume], check=True)
+    return Container(network, image, environment, [Mount(volume, "/var/lib/quorumq"), *mounts])
+
+
+def listening_ports(container):
+    sockets = container.run("ss", "--no-header", "--listening", "--tcp", "--numeric").stdout
+    return {line.split()[3] for line in sockets.splitlines()}
+
+
+async def test_the_image_runs_a_standalone_node(image, network):
+    (network.folder / "definitions.yaml").write_text(DEFINITIONS)
+    definitions = Mount(network.folder / "definitions.yaml", "/etc/quorumq/definitions.yaml", True)
+    environment = {"QUORUMQ_KAFKA_ADVERTISE": "127.0.0.1:10092"}
+    container = single_container(network, image, environment, definitions)
+    try:
+        check_standalone_node(network, container, [*image.entrypoint, *image.arguments], 1000)
+    finally:
+        image.path(definitions.target).unlink()  # Other containers would find an empty file.
+
+
+async def test_a_member_opens_no_further_port_and_needs_its_settings(image, network):
+    command = [*image.entrypoint, *image.arguments]
+    settings = {"QUORUMQ_NODE_ID": "1", "QUORUMQ_ADVERTISE": "127.0.0.1:9400"}
+    member = single_container(network, image, settings)
+    member.start("member", command)
+    wait_until_container_is_healthy(member)
+    ports = {address.rpartition(":")[2] for address in listening_ports(member)}
+    assert ports == {"9400", "9500", "9600"}
+    assert member.stop(40) == 0
+    refused = single_container(network, image, {}).run(*command, check=False)
+    assert refused.returncode == 11
+    assert "QUORUMQ_NODE_ID" in refused.stderr
+
+
+@pytest.mark.exhaustive
+async def test_a_secured_standalone_node_applies_its_definitions(image, network):
+    files = TlsDirectory(network.folder / "tls")
+    files.initialize({1: ["127.0.0.1"]})
+    (files.path / "shop.yaml").write_text(DEFINITIONS)
+    subprocess.run(["chown", "--recursive", image.user, files.path], check=True)
+    settings = TlsDirectory(Path("/tmp")).node_settings(1)
+    settings |= {"ca_file": "/tmp/ca.pem", "token_file": "/tmp/root.token"}
+    environment = {config.variable_of(name): value for name, value in settings.items()}
+    container = single_container(network, image, environment, Mount(files.path, "/tmp"))
+    command = [*image.entrypoint, *image.arguments, "--definitions=/tmp/shop.yaml"]
+    container.start("node", command)
+    wait_until_container_is_healthy(container)
+    assert "declared" in container.run("quorumq", "queue", "list").stdout
+    assert container.stop(40) == 0
+    (files.path / "shop.yaml").write_text("topics: [{name: wide, replication_factor: 3}]")
+    refused = container.run(*command, check=False)
+    assert refused.returncode == 2
+    assert "error: CONFIG: /tmp/shop.yaml" in refused.stderr
+
+
+@pytest.mark.exhaustive
+async def test_a_development_cluster_serves_other_containers(image, network):
+    container = single_container(network, image, {})
+    options = ["--host=0.0.0.0", "--all", "--nodes=3", "--data-dir=dev"]
+    container.start("dev", [*image.entrypoint, "dev", *options])
+    wait_until(lambda: "Ctrl-C" in (network.folder / "dev.log").read_text(), "the banner")
+    assert "unprotected" in (network.folder / "dev.log").read_text()
+    assert container.is_healthy()
+    neighbour, _ = network.attach()
+    found = use_every_protocol(network, neighbour, container.address, "sent")
+    assert found["kafka brokers"] == [f"{container.address}:{port}" for port in (9092, 9093, 9094)]
+    assert container.stop(40) == 0
 
 
 def helm_offline(tmp_path, *arguments):

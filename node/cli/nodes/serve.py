@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import sys
@@ -14,12 +15,14 @@ import uvloop
 
 from node.base import config
 from node.base.config.near_misses import near_miss_warnings
-from node.cli.framework import failures, signals
+from node.cli.framework import failures, option, signals
+from node.cli.nodes.standalone import DEFINITIONS_FILE, StandaloneSetup
 from node.server.observability import logs
 from node.server.workers.parent import die_with_parent
 
 logger = logging.getLogger(__name__)
 
+_APPLY_ADVICE = "a cluster takes it from `quorumq definitions apply`"
 _METAVARS = {
     "extra": "NAME=HOST:PORT,...",
     "ms": "DURATION",
@@ -59,8 +62,21 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     show_envvar=True,
     help="TOML configuration file. Flags and QUORUMQ_* variables take precedence.",
 )
+@option.flag(
+    "--standalone",
+    help="Unless node_id or a peer setting is given, run as the only node, with every protocol on"
+    " all interfaces. This is the image's default command.",
+)
+@click.option(
+    "--definitions",
+    type=click.Path(path_type=Path),
+    help="A standalone node applies this file before it is ready."
+    f" Default: {DEFINITIONS_FILE}, if it exists.",
+)
 @_with_settings
-def command(config_file: Path | None, **flags: str | None) -> int:
+def command(
+    config_file: Path | None, standalone: bool, definitions: Path | None, **flags: str | None
+) -> int:
     """Run a node until SIGTERM or SIGINT.
 
     On the first signal, the node transfers leadership, finishes its requests and exits. A second
@@ -75,9 +91,12 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     signals.ignore_sighup()
     near_misses = list(near_miss_warnings(os.environ))
     try:
-        settings = config.load(flags, os.environ, config_file)
+        alone = config.load_standalone(flags, os.environ, config_file) if standalone else None
+        settings = alone or config.load(flags, os.environ, config_file)
     except config.ConfigError as error:
         raise failures.CommandFailed("CONFIG", ". ".join([str(error), *near_misses])) from None
+    if definitions is not None and alone is None:
+        raise click.UsageError(f"--definitions needs a standalone node; {_APPLY_ADVICE}")
     # Nothing is open until `run` has installed the handlers that stop the node gracefully.
     signals.succeed_on_signal()
     die_with_parent()
@@ -86,22 +105,33 @@ def command(config_file: Path | None, **flags: str | None) -> int:
     )
     for warning in near_misses:
         logger.warning("%s", warning)
+    if standalone and alone is None and os.path.lexists(DEFINITIONS_FILE):
+        logger.warning("only a standalone node applies %s; %s", DEFINITIONS_FILE, _APPLY_ADVICE)
     if sys.platform != "linux":
         logger.warning(
             "use Linux in production: on this system, a power loss can lose acknowledged records,"
             " and memory_limit raises no alarm"
         )
-    return uvloop.run(_main(settings))
+    setup = None if alone is None else StandaloneSetup(settings, definitions)
+    return uvloop.run(_main(settings, setup))
 
 
-def _main(settings: config.NodeConfig) -> Coroutine[Any, Any, int]:
+def _main(settings: config.NodeConfig, setup: StandaloneSetup | None) -> Coroutine[Any, Any, int]:
     """The imports are slow, so they come after the checks, and a supervisor skips the broker's."""
     from node.server.workers.directories import has_workers
+    from node.store.storage import standalone
 
+    if setup is None:
+        standalone.release(settings.data_dir, settings.node_id)
+    else:
+        standalone.claim(settings.data_dir)
     if settings.workers > 1 or has_workers(settings.data_dir):
         from node.server.workers.supervisor import supervise
 
         return supervise(settings)
+    # Importing creates only long-lived objects, which the collector would scan again and again.
+    gc.disable()
     from node.server.node import run
 
-    return run(settings)
+    gc.enable()
+    return run(settings, set_up=None if setup is None else setup.run)

@@ -9,6 +9,7 @@
     ballast            reserved space, released so that a node with a full disk can start
     salvaged/          a salvage in progress, see node/store/salvage
     spill/             see spill_files.py; emptied at every open
+    standalone         see standalone.py
     workers/<k>/       the folder of worker k, laid out like this one; see node/server/workers
     set-aside-<n>/     quarantined data, with the cause in reason.txt
 
@@ -73,6 +74,7 @@ _BALLAST = "ballast"
 SET_ASIDE = "set-aside-"
 SPILL = "spill"
 SALVAGED = "salvaged"
+STANDALONE = "standalone"
 REASON = "reason.txt"
 _TEMPORARY = ".new"
 MIGRATION_TRIAL = "migration-trial"
@@ -86,6 +88,7 @@ _OWN_FILES = (
     PRESERVED_LOGS,
     _BALLAST,
     _BALLAST + _TEMPORARY,
+    STANDALONE,
     WORKERS_DIRECTORY,
     "lost+found",
 )
@@ -449,6 +452,15 @@ def move_aside(folder: Path, reason: str, key: DataKey | None = None) -> Path:
     sync_directory(aside)
     sync_directory(folder)
     return aside
+
+
+def has_data(folder: Path) -> bool:
+    """Returns whether a node has stored anything in the folder, even if that is damaged."""
+    names = (_IDENTITY, MARK, f"{SET_ASIDE}*/{REASON}", f"{WORKERS_DIRECTORY}/*/{_IDENTITY}")
+    try:
+        return any(any(folder.glob(name)) for name in names)
+    except OSError:  # Opening the folder reports this.
+        return False
 
 
 def read_identity(folder: Path) -> FolderIdentity | None:

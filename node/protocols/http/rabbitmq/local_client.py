@@ -9,11 +9,14 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.rpc_calls import api_call
 from node.base.rpc.errors import RequestRefused
+from quorumq.admin import Admin
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
 from quorumq.errors import from_message
+from quorumq.mqtt import Mqtt
 from quorumq.policies import Policies
 from quorumq.routing import Routing
+from quorumq.schedules import Schedules
 from quorumq.security import Security
 
 
@@ -22,8 +25,11 @@ class LocalClient:
 
     def __init__(self, api: BrokerApi, context: RequestContext) -> None:
         connection = cast("Connection", _LocalConnection(api, context))
+        self.admin = Admin(connection)
+        self.mqtt = Mqtt(connection)
         self.policies = Policies(connection)
         self.routing = Routing(connection)
+        self.schedules = Schedules(connection)
         self.security = Security(connection)
 
 

@@ -1,0 +1,124 @@
+"""`python -I -m node.cli.healthcheck` is the image's HEALTHCHECK. It exits with 0 or 1.
+
+It runs every few seconds, so it imports nothing of the server. It reads the few settings that it
+needs from the command line and the environment of the container's node.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+
+_TIMEOUT_S = 4.0
+_PROGRAMS = ("quorumq", "node")  # The second is `python -m node`.
+_LOOPBACK_HOSTS = {"": "127.0.0.1", "*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+def main() -> int:
+    processes = _own_processes()
+    commands = {pid: _command(pid) for pid in processes}
+    nodes = [pid for pid, words in commands.items() if words[:1] == ["serve"]]
+    if nodes:
+        return _probe(_settings(commands[nodes[0]], _words(nodes[0], "environ")))
+    is_starting = any(words[:1] == ["dev"] for words in commands.values())
+    if 1 in processes and not is_starting:
+        print("this container runs no node")
+        return 0
+    return _probe(_settings([], [f"{name}={value}" for name, value in os.environ.items()]))
+
+
+def _own_processes() -> list[int]:
+    """Returns the processes that have this root directory. /proc may also show the host's."""
+    found = []
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        try:
+            if os.path.samefile(f"/proc/{name}/root", "/"):
+                found.append(int(name))
+        except OSError:
+            continue
+    return sorted(found)
+
+
+def _words(pid: int, name: str) -> list[str]:
+    try:
+        with open(f"/proc/{pid}/{name}", "rb") as file:
+            return os.fsdecode(file.read()).split("\0")
+    except OSError:  # The process has ended.
+        return []
+
+
+def _command(pid: int) -> list[str]:
+    """Returns the arguments of `quorumq`, or nothing if the process is another program."""
+    words = _words(pid, "cmdline")
+    for index, word in enumerate(words):
+        if os.path.basename(word) in _PROGRAMS:
+            return words[index + 1 :]
+    return []
+
+
+def _settings(arguments: list[str], environment: list[str]) -> dict[str, str]:
+    """Returns the settings as text, with the precedence of node/base/config/sources.py."""
+    settings = {}
+    for variable, _, value in (entry.partition("=") for entry in environment):
+        if value and variable.startswith("QUORUMQ_"):
+            settings[variable.removeprefix("QUORUMQ_").lower()] = value
+    for word, following in zip(arguments, [*arguments[1:], ""], strict=False):
+        if word.startswith("--"):
+            flag, equals, value = word[2:].partition("=")
+            settings[flag.replace("-", "_")] = value if equals else following
+    if "config" not in settings:
+        return settings
+    return _file_settings(settings["config"]) | settings
+
+
+def _file_settings(path: str) -> dict[str, str]:
+    import tomllib
+
+    with open(path, "rb") as file:
+        data = file.read()
+    is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
+    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    content = tomllib.loads("\n".join(text.splitlines()))
+    content |= {f"tls_{name}": value for name, value in content.get("tls", {}).items()}
+    return {name: str(value) for name, value in content.items()}
+
+
+def _probe(settings: dict[str, str]) -> int:
+    if not settings.get("metrics_listen"):
+        print("metrics_listen is not set")
+        return 0
+    # Swarm resolves the names of healthy containers only, and a member is not ready until it has
+    # reached its peers.
+    has_peers = "," in settings.get("peers", "")
+    path = "/healthz" if has_peers else "/readyz"
+    try:
+        answer = _get(settings["metrics_listen"], path, tls=bool(settings.get("tls_cert_file")))
+    except OSError as error:
+        print(f"{path}: {error}")
+        return 1
+    head, _, body = answer.partition("\r\n\r\n")
+    print(body.strip())
+    return 0 if head.split()[1:2] == ["200"] else 1
+
+
+def _get(endpoint: str, path: str, *, tls: bool) -> str:
+    host, _, port = endpoint.strip().rpartition(":")
+    host = host.strip("[]")
+    address = _LOOPBACK_HOSTS.get(host, host), int(port)
+    connection = socket.create_connection(address, _TIMEOUT_S)
+    if tls:
+        import ssl
+
+        # The request has no secret, and the certificate need not name the local address.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        connection = context.wrap_socket(connection)
+    with connection, connection.makefile("rb") as answer:
+        connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+        return answer.read().decode(errors="replace")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

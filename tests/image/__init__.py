@@ -1,0 +1,1 @@
+"""Tests the image as a real builder makes it."""
