@@ -59,6 +59,8 @@ from cluster.interfaces import (
 )
 from cluster.load import LoadMeter
 from cluster.member_directory import MemberDirectory
+from cluster.old_catalog import raise_old_catalog
+from cluster.old_releases import PeerTooOld
 from cluster.proposals import ProposalLost, ProposalOutcomeUnknown
 from cluster.raft.configuration import Configuration
 from cluster.raft.errors import NotLeader, RaftRefused, Throttled, Transferring
@@ -102,6 +104,7 @@ __all__ = [
     "PeerCalls",
     "PeerError",
     "PeerMethod",
+    "PeerTooOld",
     "Platform",
     "ProposalLost",
     "ProposalOutcomeUnknown",
@@ -287,8 +290,9 @@ class Cluster:
             watch = self._initial_peers.watch(self.platform.failed)
             self._tasks.start(watch, name="initial-peers")
         self._tasks.start(self._registration.run(membership), name="registration")
-        if self.me.parent_id:
-            self._tasks.start(self._registration.keep_retirement_current(), name="retirement")
+        self._tasks.start(self._registration.keep_current(), name="own row")
+        raising = raise_old_catalog(self.host, self.controller, self.platform.failed)
+        self._tasks.start(raising, name="old catalog")
         self._tasks.start(watch_reach(self.host, self.catalog, self.me.peer_endpoint), name="reach")
         self._tasks.start(self._directory.seek_unreached(), name="directory")
         self._tasks.start(self._claims.run(), name="claims")
@@ -587,6 +591,10 @@ class Cluster:
             raise PeerError("BAD_REQUEST", f"{type(command).__name__} is not for unknown peers")
         if refused := refuse_worker(self.catalog, command.member):
             return refused
+        if self.controller.is_too_old and not self.catalog.is_current(
+            command.member.node_id, command.member.incarnation
+        ):
+            raise PeerError("BUSY", "the catalog is not ready for new members")
         try:
             return await self.controller.propose(command)
         except ControllerUnavailable as error:

@@ -12,6 +12,12 @@ from typing import Final
 MACHINE_VERSION_MIN: Final = 1
 MACHINE_VERSION: Final = 28
 
+# The oldest version that this software serves, and the release that introduced it. Older data is
+# raised to it first. Rolling upgrades and mirrors work only from this version on.
+SERVED_VERSION_MIN: Final = 26
+SERVED_RELEASE_MIN: Final = "0.5.0"
+INTERMEDIATE_RELEASE: Final = "0.6.0"  # Older clusters can reach it by a rolling upgrade.
+
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
 

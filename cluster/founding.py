@@ -23,16 +23,18 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 
 from google.protobuf.message import DecodeError
 
+from cluster import features
 from cluster.calls import PeerCalls, peer_method
 from cluster.controller import commands as c
 from cluster.controller.codec import CODEC
 from cluster.controller.model import ENDPOINT_CHARS_MAX, MEMBERS_MAX, UnknownMachineVersion
 from cluster.identity import GREET_METHOD
 from cluster.interfaces import PeerError, shown
+from cluster.old_releases import refuse_old_cluster, refuse_old_node
 from cluster.v1 import calls_pb2 as pb
 from cluster.v1 import catalog_pb2
 
@@ -254,9 +256,12 @@ class Founding:
 
     async def _greet(self, endpoint: str) -> pb.GreetResponse:
         request = pb.GreetRequest(incarnation=self._me.incarnation)
-        return await self._calls.ask(
+        greeting = await self._calls.ask(
             0, GREET, request, timeout_s=_CALL_TIMEOUT_S, endpoint=endpoint
         )
+        if greeting.HasField("member"):
+            refuse_old_node(announced(greeting.member))
+        return greeting
 
     def _found(self, empty: list[c.Announcement]) -> Membership:
         founders = tuple(sorted(empty, key=lambda member: member.node_id))
@@ -272,7 +277,9 @@ class Founding:
     async def _join(self, endpoint: str) -> Membership:
         """Registers through the peer at `endpoint`. Raises PeerError if it cannot join now, and
         UnknownMachineVersion if this release never can."""
-        command = c.RegisterMember(member=self._me)
+        # A member can replay any version, but a new node must not join a cluster that is too old.
+        newcomer = replace(self._me, machine_version_min=features.SERVED_VERSION_MIN)
+        command = c.RegisterMember(member=newcomer)
         reply = await self._calls.ask(
             0, REGISTER, command, timeout_s=_REGISTER_TIMEOUT_S, endpoint=endpoint
         )
@@ -281,6 +288,7 @@ class Founding:
             if reply.reason == c.CatalogReason.MEMBER_NEEDED:
                 self.is_stranded.set()
             if reply.reason == c.CatalogReason.MACHINE_VERSION:
+                refuse_old_cluster(reply, endpoint)
                 raise UnknownMachineVersion(reply.message)
             raise PeerError(reply.reason, reply.message)
         if not isinstance(reply, c.MemberRegistered):

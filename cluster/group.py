@@ -492,11 +492,20 @@ class Group:
             self._notified_leader_term != core.term
             and core.log.applied_index >= core.leads_since_index
         ):
+            self._begin_leading()
+
+    def _begin_leading(self) -> None:
+        """Tells the machine that it leads, unless its state has to be upgraded first."""
+        core = self.core
+        if (upgrade := self.machine.due_upgrade()) is None:
             self._notified_leader_term = core.term
             logger.info(
                 "group %d: replica %d leads in term %d", self.group_id, core.replica_id, core.term
             )
             self.machine.leadership_changed(term=core.term, is_leader=True)
+        elif core.log.applied_index == core.log.last_index:  # Otherwise it may be in flight.
+            core.append_checked([upgrade])
+            self._request_turn(self)
 
     # --- checkpoints -----------------------------------------------------------------------------
 

@@ -490,9 +490,13 @@ class Machine(Protocol):
         """Replaces all state with a checkpoint, or with the initial state if `meta` is None. If
         iterating over `segments` raises, the state is unchanged."""
 
+    def due_upgrade(self) -> bytes | None:
+        """Returns a command that must be applied before a leader may serve, or None. It must be
+        None once that command has been applied."""
+
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         """Reports a change of leadership. `is_leader` becomes true only after the no-op of the
-        leader's term has been applied."""
+        leader's term and any `due_upgrade` have been applied."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -132,9 +132,8 @@ class Readiness:
     async def _ask(self, leader: int, request: pb.ReplicaList) -> pb.ReplicaList:
         try:
             return await self._host.calls.ask_member(leader, IN_SYNC, request, _CALL_TIMEOUT_S)
-        except PeerError as error:
-            # An older release cannot answer, and its upgrade waits for this node.
-            return request if error.code == "UNIMPLEMENTED" else pb.ReplicaList()
+        except PeerError:
+            return pb.ReplicaList()
 
     async def _serve(self, request: pb.ReplicaList) -> pb.ReplicaList:
         in_sync = pb.ReplicaList()

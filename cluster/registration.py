@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
-from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
+from cluster.controller.model import CONTROLLER_GROUP_ID, Member, UnknownMachineVersion
 from cluster.founding import REGISTER, Membership
 from cluster.host import Host
 from cluster.identity import is_from_empty_node
@@ -80,13 +80,15 @@ class Registration:
         self._end_if_refused(reply)
         await self._watch_for_removal(registration)
 
-    async def keep_retirement_current(self) -> None:
-        """Registers this worker again whenever the catalog is wrong about whether it retires, as
-        after worker 0 has lost its data. Runs until cancelled."""
+    async def keep_current(self) -> None:
+        """Registers this node again whenever the catalog is wrong about it. Runs until cancelled.
+
+        The loss of worker 0's data marks the other workers as retiring, and a registration on this
+        node's behalf (old_catalog.py) can arrive after its own.
+        """
         catalog, me = self._controller.catalog, self._me
         while True:
-            row = catalog.member(me.node_id)
-            if row and row.incarnation == me.incarnation and row.is_retiring != me.is_retiring:
+            if (row := catalog.member(me.node_id)) and _misrepresents(row, me):
                 self._end_if_refused(await self._propose(c.RegisterMember(member=me)))
                 await asyncio.sleep(_REGISTER_RETRY_S)
             else:
@@ -140,3 +142,9 @@ class Registration:
                     logger.warning("another node has the address of node %d: %s", node_id, error)
                 logger.debug("node %d did not register this one: %s", node_id, error)
         return None
+
+
+def _misrepresents(row: Member, me: c.Announcement) -> bool:
+    if row.incarnation != me.incarnation:
+        return False
+    return row.is_retiring != me.is_retiring or row.machine_version_max < me.machine_version_max

@@ -3,6 +3,9 @@
 Every node applies the controller's log, so reads are local (`machine.catalog`). Writes are
 forwarded to the leader in a peer call. A command with an unknown outcome is resent, which is safe
 because every command is idempotent or harmless when repeated (see commands.py).
+
+While the local catalog is below SERVED_VERSION_MIN, the controller counts as unavailable, except
+for the commands that lead to that version (cluster/old_catalog.py).
 """
 
 from __future__ import annotations
@@ -30,6 +33,8 @@ _VERSION = peer_method("controller.version", Empty, pb.CatalogVersion)
 _ATTEMPT_MS_MAX = 3_000
 _PAUSE_S = 0.05
 _NO_LEADER = "no leader is known; there is one while a majority of its voters is up"
+_TOO_OLD = "the catalog is yet to be founded, or to be upgraded from an old release"
+_FOR_ANY_VERSION = c.Found, c.RegisterMember, c.SetCatalogMachineVersion, c.NoteRecovery
 
 Propose = Callable[[c.CatalogCommand], Awaitable[c.CatalogReply]]  # ControllerAccess.propose
 
@@ -69,6 +74,11 @@ class ControllerAccess:
         """The node id of the controller leader, or 0 if none is known."""
         return self._host.peers.leader_node(CONTROLLER_GROUP_ID)
 
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the local catalog is below SERVED_VERSION_MIN, as an empty one is too."""
+        return self.catalog.counters.machine_version < features.SERVED_VERSION_MIN
+
     async def propose(
         self, command: c.CatalogCommand, *, timeout_ms: int = 10_000
     ) -> c.CatalogReply:
@@ -86,6 +96,11 @@ class ControllerAccess:
                 if known is None:
                     async with asyncio.timeout(left):
                         await self._host.peers.leader_change(CONTROLLER_GROUP_ID, None)
+                    continue
+                if self.is_too_old and not isinstance(command, _FOR_ANY_VERSION):
+                    last_error = _TOO_OLD
+                    async with asyncio.timeout(left):
+                        await self.await_served_version()
                     continue
                 reply = await self._send_to_leader(
                     known[0], command, min(left, _ATTEMPT_MS_MAX / 1000)
@@ -139,9 +154,8 @@ class ControllerAccess:
             refused = self._refuse_duplicate_id(command.member)
             if refused is not None:
                 return refused
-        version = self.catalog.counters.machine_version
-        if isinstance(command, c.ReplaceReplica) and version < features.SALVAGED_REPLICAS:
-            raise PeerError("BUSY", f"it needs machine version {features.SALVAGED_REPLICAS}")
+        if self.is_too_old and isinstance(command, c.ReplaceReplica):  # It comes by `ask_leader`.
+            raise PeerError("BUSY", _TOO_OLD)
         reply = await group.propose(self._machine.codec.encode_command(command, self._stamp()))
         assert isinstance(reply, c.CatalogReply), f"{reply!r} is not a reply of the catalog"
         return reply
@@ -212,14 +226,30 @@ class ControllerAccess:
 
     async def refresh(self, *, timeout_ms: int = 10_000) -> None:
         """Waits until the local catalog includes everything committed before this call, and at
-        least the founding of the cluster. Raises ControllerUnavailable."""
+        least SERVED_VERSION_MIN. Raises ControllerUnavailable."""
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+        await self.catch_up(timeout_ms=timeout_ms)
+        if self.is_too_old:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self.await_served_version()
+            except TimeoutError:
+                raise ControllerUnavailable(f"the controller is not ready: {_TOO_OLD}") from None
+        self.has_refreshed = True
+
+    async def await_served_version(self) -> None:
+        """Waits until the local catalog has reached SERVED_VERSION_MIN."""
+        while self.is_too_old:
+            await self.shows(self.catalog.version + 1)
+
+    async def catch_up(self, *, timeout_ms: int = 10_000) -> None:
+        """Works like `refresh`, but accepts a founded cluster of any machine version."""
         last_error = _NO_LEADER
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while True:
                     try:
                         await self.shows(max(1, await self._leaders_version(timeout_ms)))
-                        self.has_refreshed = True
                         return
                     except (PeerError, RaftRefused) as error:
                         last_error = str(error)

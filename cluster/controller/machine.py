@@ -122,6 +122,9 @@ class CatalogMachine:
         self.catalog.restore(rows)
         self._notify(Changes(version=self.catalog.version, everything=True))
 
+    def due_upgrade(self) -> None:
+        return None
+
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         self.term, self.is_leader = term, is_leader
         for listener in self._on_leadership:

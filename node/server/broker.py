@@ -155,7 +155,7 @@ class Broker:
         """Returns when this node belongs to a cluster. Its groups elect their leaders
         afterwards."""
         await self.cluster.start()
-        self._tasks.start(self.reconciler.run(), name="replicas")
+        self._tasks.start(self._run_replicas(), name="replicas")
         self._tasks.start(self.reconciler.delete_unassigned(), name="sweep")
         self._tasks.start(self.maintenance.run(), name="maintenance")
         self._tasks.start(self.reclaimer.run(), name="reclaim")
@@ -163,6 +163,11 @@ class Broker:
         self._tasks.start(self._corrector.run(), name="time-corrector")
         self._start_compaction()
         self.tiering.start()
+
+    async def _run_replicas(self) -> None:
+        """A leader raises an old partition, which must not happen while old nodes may run."""
+        await self.controller.await_served_version()
+        await self.reconciler.run()
 
     def _start_compaction(self) -> None:
         catalog = self.catalog

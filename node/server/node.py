@@ -29,6 +29,7 @@ from cluster.api import (
     HostOptions,
     MistakenFounding,
     NotAMember,
+    PeerTooOld,
     Platform,
     RaftOptions,
     UnknownMachineVersion,
@@ -76,6 +77,7 @@ from node.server.memory_watch import MemoryWatch
 from node.server.observability import logs
 from node.server.observability.exposition import Sources, metrics_port, read_metrics
 from node.server.observability.health import Health
+from node.server.old_peers import refuse_old_peers
 from node.server.services import ServiceOptions, Services
 from node.server.tls_setup import load_tls
 from node.store.metadata.catalog_access import shown
@@ -513,6 +515,8 @@ async def run(
     if supervision is None:
         loop.add_signal_handler(signal.SIGINT, on_signal)
     attach = supervision.attach if supervision else lambda _: None
+    if supervision is None:
+        await refuse_old_peers(config)
     if not config.worker:  # Worker 0 warns for the whole node.
         for warning in exposure_warnings(config):
             logger.warning("%s", warning)
@@ -556,6 +560,8 @@ def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError
         return startup.WrongDataFolder(
             f"{config.data_dir}: {error}; to join as a new node, start with an empty folder"
         )
+    if isinstance(error, PeerTooOld):
+        return startup.WrongVersion(str(error))
     if isinstance(error, UnknownMachineVersion | NewerMachineVersion):
         return startup.WrongVersion(f"{error}; start the version of quorumq that the others run")
     if isinstance(error, StorageError | OSError):
@@ -677,10 +683,7 @@ def _has_every_feature(broker: Broker) -> bool:
 
 
 async def _raise_format_after_upgrade(folder: DataFolder, broker: Broker) -> None:
-    def is_upgraded() -> bool:
-        return broker.catalog.counters.machine_version >= features.HIDDEN_FILTERS
-
-    await poll_until(is_upgraded, interval_s=1.0)
+    await broker.controller.await_served_version()
     folder.raise_encrypted_format()
 
 

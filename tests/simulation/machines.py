@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.worker_address import WORKER_ID_STEP
@@ -110,10 +109,9 @@ class SimMachine:
                 self._delete(number)
                 if worker.is_up:
                     await asyncio.shield(worker.crash())
-        if catalog.counters.machine_version >= features.WORKERS:
-            for number in range(1, self.count):
-                if number not in self.others:
-                    self.create(number).start()
+        for number in range(1, self.count):
+            if number not in self.others:
+                self.create(number).start()
 
     def create(self, number: int) -> SimNode:
         first = self.first

@@ -82,6 +82,9 @@ class ListMachine:
         self.applied_index = 0 if meta is None else meta.index
         self.commands = [c for _, data in segments for c in data.split(b"\n") if c]
 
+    def due_upgrade(self) -> None:
+        return None
+
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         pass
 

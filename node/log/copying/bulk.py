@@ -27,6 +27,7 @@ from node.v1.shared_pb2 import InstanceImage
 # An entry is sent when it reaches either limit. A single instance must stay within both.
 _ENTRY_COMMANDS = 128
 _ENTRY_BYTES = 256 << 10
+_OPENING_COMMANDS = c.SetMachineVersion, c.OpenQueue, c.MarkIdle, c.Configure
 
 
 class BulkWriter:
@@ -92,7 +93,7 @@ class BulkWriter:
         data = codec.mirrored(data, source_index)
         command = codec.decode(data)
         is_plain_append = isinstance(command, c.Append) and command.transaction is None
-        if not (is_plain_append or isinstance(command, c.OpenQueue | c.MarkIdle | c.Configure)):
+        if not (is_plain_append or isinstance(command, _OPENING_COMMANDS)):
             return False
         if shared_batch and isinstance(command, c.Append):
             command.batch = shared_batch

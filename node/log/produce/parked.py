@@ -82,7 +82,7 @@ class ParkedAppends:
         assert isinstance(shared, SharedStore)
         number = topic.number
         store = shared.partial_instance(number)
-        if not store.machine.applied_index:
+        if store.machine.machine_version < features.SERVED_VERSION_MIN:
             self._instances.open(host, [topic])
         settings = effective_settings(self._catalog, topic)
         subscriptions = self._catalog.consuming_subscriptions(number)

@@ -133,21 +133,21 @@ class RedisStreamLeader:
     async def add_first(
         self, host: LocalReplica, topic: Topic, request: pb.ChangeEntriesRequest
     ) -> pb.EntryResult | None:
-        """Adds entries to a shared stream that has had no command, and so has no deadline, earlier
-        result or transaction. Returns None for any other change."""
+        """Adds entries to a shared stream that has had only its opening, and so has no deadline,
+        earlier result or transaction. Returns None for any other change."""
         change = request.change
         shared = cast(SharedStore, host.store)
         if not change.HasField("add") or change.expiry_rules or request.transaction:
             return None
         if any(trim.policy == RefPolicy.ACKED for trim in change.add.trims):
             return None
-        if request.topic != topic.name or not shared.is_new(topic.number):
+        if request.topic != topic.name or not _is_unused(shared, topic.number):
             return None
         begun_at = asyncio.get_running_loop().time()
         append = await self._ingest(host, topic, request.batch)
         append.entries = change.SerializeToString()
         is_unchanged = self._router.runner.parked_topic(host, topic.number) is topic
-        if not (is_unchanged and shared.is_new(topic.number)):
+        if not (is_unchanged and _is_unused(shared, topic.number)):
             return None
         if (command := self._node.parked.prepare(host, topic, append)) is None:
             return None
@@ -373,6 +373,11 @@ async def _find_added_trims(store: PartitionStore, add: pb.EntryAdditions) -> No
 def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
     if trim.HasField("id_min"):
         trim.offset = index.offset_after(store, unpack_id(trim.id_min) - 1)
+
+
+def _is_unused(shared: SharedStore, number: int) -> bool:
+    """Returns whether an instance has had no command but the one that has set its version."""
+    return number not in shared.proposed and shared.command_count(number) <= 1
 
 
 async def _await_transactions(store: PartitionStore) -> None:

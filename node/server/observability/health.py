@@ -54,7 +54,7 @@ class Health:
     ) -> None:
         """Keeps the health status up to date until it is cancelled."""
         await self._servicer.set("", _SERVING)
-        await cluster.controller.shows(1)  # Waits for the first version of the catalog.
+        await cluster.controller.await_served_version()  # An empty catalog is below it too.
         if advertised is not None:
             await advertised()  # Other nodes can send Kafka clients here only after that.
         delay_s = self._ready_delay_s

@@ -47,7 +47,6 @@ class Roster:
     """Holds what the catalog says about a node's workers. Only worker 0 reports it."""
 
     cluster_id: str
-    admits_workers: bool  # The cluster's machine version is high enough.
     members: frozenset[int]  # by worker number
     removed: Mapping[int, frozenset[str]]  # the removed incarnations of each worker number
 

@@ -22,13 +22,13 @@ from typing import TypeVar
 
 from prometheus_client.core import Metric
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base import startup
 from node.base.background.timing import every
 from node.base.config import PROTOCOLS, ConfigError, NodeConfig
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
+from node.server.old_peers import refuse_old_peers
 from node.server.tls_setup import load_tls
 from node.server.workers import claimed_space, directories, ports
 from node.server.workers.channel import NodeReadiness, Roster
@@ -58,6 +58,7 @@ async def supervise(config: NodeConfig) -> int:
             "workers: several workers need Linux; use workers=1, or a container"
         )
     raise_open_files_limit()
+    await refuse_old_peers(config)
     async with contextlib.AsyncExitStack() as resources:
         lock = lock_folder(config.data_dir)
         resources.callback(os.close, lock)
@@ -87,7 +88,6 @@ class Supervisor:
         self._is_stopping = False  # Once it is set, no worker is restarted.
         self._is_signalled = False  # Once it is set, another signal kills the workers.
         self._is_ready = False  # The readiness of the whole node.
-        self._is_held_back = False  # The cluster's machine version does not admit workers.
 
     async def run(self, resources: contextlib.AsyncExitStack) -> int:
         config = self._config
@@ -265,35 +265,22 @@ class Supervisor:
 
     def _release_workers(self, roster: Roster | None) -> None:
         """Lets started processes begin their work, which they wait to be assigned."""
-        may_join = roster is not None and roster.admits_workers
         for worker, slot in self._slots.items():
             if slot.process is None:
                 continue
-            # A new worker must wait until the cluster admits workers.
-            if worker == 0 or may_join or slot.config.data_dir.exists():
+            # A new worker must wait until worker 0 is a member.
+            if worker == 0 or roster is not None or slot.config.data_dir.exists():
                 slot.process.assign()
 
     def _update_readiness(self) -> None:
         """Decides whether the node is ready, and tells all workers."""
-        # Workers that cannot join yet must not hold up the rolling upgrade that they wait for.
-        needed = (
-            slot
-            for worker, slot in self._slots.items()
-            if not slot.is_retiring and (worker == 0 or not self._is_held_back)
-        )
+        needed = (slot for slot in self._slots.values() if not slot.is_retiring)
         self._is_ready = not self._is_stopping and all(slot.is_ready for slot in needed)
         for process in self._processes():
             process.send(NodeReadiness(self._is_ready))
 
     def _follow(self, roster: Roster) -> None:
         """Starts the workers that the catalog lists, and stops those that have left."""
-        if not roster.admits_workers and not self._is_held_back:
-            logger.warning(
-                "only worker 0 runs for now: further workers need machine version %d, and start by"
-                " themselves when all nodes have been upgraded and the cluster has reached it",
-                features.WORKERS,
-            )
-        self._is_held_back = not roster.admits_workers
         # A member whose directory was lost has to rejoin empty before it can retire.
         for worker in roster.members - self._slots.keys():
             self._add(worker)

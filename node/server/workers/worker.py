@@ -11,7 +11,7 @@ import asyncio
 import os
 import socket
 
-from cluster import features, worker_names
+from cluster import worker_names
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.tasks import TaskGroup
 from cluster.worker_address import WORKER_ID_STEP
@@ -174,9 +174,7 @@ class _SupervisorLink:
         me = catalog.member(node_id)
         if me is None or me.incarnation != node.folder.incarnation:
             return None
-        admits_workers = catalog.counters.machine_version >= features.WORKERS
-        if admits_workers:
-            node.folder.admit_workers()
+        node.folder.admit_workers()
         removed: dict[int, frozenset[str]] = {}  # The removed incarnations of each worker number.
         for gone in catalog.gone_members():
             if gone.removed and gone.parent_id == node_id:
@@ -187,4 +185,4 @@ class _SupervisorLink:
             for member in catalog.members()
             if member.parent_id == node_id
         )
-        return Roster(catalog.cluster_id, admits_workers, members, removed)
+        return Roster(catalog.cluster_id, members, removed)

@@ -73,7 +73,7 @@ class Instances:
       or that was imported.
     - `parked_watchers` receive the changes of the parked instances that are led here.
     - `on_parked` receives the group, the topic's number and the due time of each unloaded leader.
-    - `open` proposes the first commands of new instances; see node/store/shared/openings.py.
+    - `open` proposes the openings of new and old instances; see node/store/shared/openings.py.
     """
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
@@ -108,7 +108,7 @@ class Instances:
         try:
             return self._load(group_id, is_brief)
         except RaftRefused:
-            return None  # The first commands of a new instance cannot be proposed now.
+            return None  # Its opening cannot be proposed now.
         except OF_ONE_GROUP as error:
             logger.critical("instance %d cannot be loaded: %r", group_id, error, exc_info=error)
             return None
@@ -123,9 +123,7 @@ class Instances:
         assert isinstance(shared, SharedStore)
         if not shared.may_serve(number):
             return None
-        is_new = not shared.partial_instance(number).machine.applied_index
-        if is_new:
-            self.open(host, [topic])
+        self.open(host, [topic])
         group = InstanceGroup(host.raft, shared, number, self._ended)
         group.gate = partial(self._replicas.gate, number, shared)
         local = LocalReplica(group, group.store, host.log, number, 0)
@@ -251,8 +249,17 @@ class Instances:
     def _catalog_changed(self, changes: Changes) -> None:
         for group_id in list(self._loaded if changes.everything else self._catalog.changed_shared):
             loaded = self._loaded.get(group_id)
-            if loaded and self._topic_of(group_id) is None:
+            if loaded and not self._may_stay_loaded(loaded.group):
                 loaded.group.end()
+
+    def _may_stay_loaded(self, group: InstanceGroup) -> bool:
+        """Returns False if the topic has left, or if a restore has ended and left the instance at
+        an old version. Loading it again raises it."""
+        topic = self._topic_of(group.group_id)
+        if topic is None:
+            return False
+        is_filled = topic.is_hidden or topic.mirror
+        return bool(is_filled) or not group.shared.needs_upgrade(topic.number)
 
     def close(self) -> None:
         for loaded in list(self._loaded.values()):

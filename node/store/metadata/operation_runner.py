@@ -3,8 +3,8 @@
 partition_router.py chooses the node, and repeats the attempt if the response asks for that.
 
 An instance's *host* is its shared group. Loading a parked instance is costly, so an operation with
-a `run_parked` variant tries that first. A new instance is unusable until its first commands, its
-*opening*, are applied.
+a `run_parked` variant tries that first. A new or old instance is unusable until its *opening*
+(node/store/shared/openings.py) is applied.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.api import (
     Cluster,
     ControllerUnavailable,
@@ -80,7 +79,7 @@ class OperationRunner:
             local = self._led_here(group_id)
             if local is None:
                 raise self._why_not_led(group_id)
-            if not local.store.machine.applied_index and (opening := local.opening) is not None:
+            if is_instance and (opening := local.opening) is not None:
                 await asyncio.wait([opening])
                 return await self.run(group_id, operation, request)  # The leader may have changed.
             for prefixes, check in self._guards:
@@ -121,7 +120,7 @@ class OperationRunner:
         assert isinstance(host.store, SharedStore)
         with suppress(CorruptRow, Throttled):  # The loaded instance handles both.
             if (topic := self.parked_topic(host, number)) is not None:
-                self._instances.open(host, [topic])  # proposes the opening if the instance is new
+                self._instances.open(host, [topic])  # proposes any opening that it lacks
             if (opening := host.store.openings.get(number)) is not None:
                 await asyncio.wait([opening])
                 topic = self.parked_topic(host, number) if host.store.exists(number) else None
@@ -133,8 +132,6 @@ class OperationRunner:
     def parked_topic(self, host: LocalReplica, number: int) -> Topic | None:
         """Returns a writable topic whose instance is parked in a shared group that is led here."""
         assert isinstance(host.store, SharedStore)
-        if self._catalog.counters.machine_version < features.PARKED_CREATIONS:
-            return None
         topic = self._catalog.topic(number) if host.store.is_parked(number) else None
         return topic if topic and topic.is_shared and not self._catalog.is_passive(number) else None
 

@@ -40,6 +40,7 @@ from node.partition.commands import (
     Configure,
     MarkIdle,
     OpenQueue,
+    SetMachineVersion,
     Stamp,
 )
 from node.partition.machine import PartitionMachine
@@ -67,7 +68,9 @@ _DECODED_SEGMENT_BYTES = 1 << 10
 _SERVED_QUEUE_BYTES = 30 << 10
 
 # The commands that a PartialMachine can apply.
-_PARTIAL_COMMANDS = frozenset((Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue))
+_PARTIAL_COMMANDS = frozenset(
+    (Append, ChangeMqttSession, Configure, MarkIdle, OpenQueue, SetMachineVersion)
+)
 
 UNSWEPT = b"x"
 

@@ -516,10 +516,10 @@ class SharedStore(PartitionStore):
         self.openings = {}
         self.parking = {}
         for store, end_use in list(self.held.values()):
-            if store.machine.applied_index:
+            if store.machine.applied_index and not (term and store.due_upgrade()):
                 store.set_leader_term(term)
             else:
-                end_use()
+                end_use()  # The next use loads it again, which proposes its opening.
 
     def end_uses(self) -> None:
         for _, end_use in list(self.held.values()):
@@ -578,6 +578,17 @@ class SharedStore(PartitionStore):
         if number in self.held or number in self.proposed or number in self.sealed:
             return False
         return self.may_create and not self.exists(number)
+
+    def needs_upgrade(self, number: int) -> bool:
+        """Returns whether this replica leads, and may raise an instance to SERVED_VERSION_MIN.
+        Raises CorruptRow or UnknownFormat."""
+        if not self.leader_term or number in self.openings or number in self.sealed:
+            return False
+        store = self.partial_instance(number)
+        if not store.machine.applied_index or not store.due_upgrade():
+            return False
+        store.complete()  # Damage that is found only while applying would stop the whole group.
+        return True
 
     def may_serve(self, number: int) -> bool:
         """Returns whether an instance that the catalog lists may be used. Raises CorruptRow."""

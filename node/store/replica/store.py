@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
+from cluster import features
 from cluster.interfaces import (
     CheckpointMeta,
     Differences,
@@ -53,9 +54,11 @@ from node.partition.commands import (
     SetMachineVersion,
     Settings,
     StageInputs,
+    Stamp,
     Trimmed,
 )
 from node.partition.machine import PartitionMachine
+from node.partition.mirrors.table import Role
 from node.store.replica import codec
 from node.store.replica.attention import Attention
 from node.store.replica.clock import NodeTime, PartitionClock
@@ -273,8 +276,6 @@ class PartitionStore(PartitionRecords):
         if self._tiered is not None:
             self._tiered.trimmed(trimmed.holes)
 
-    # --- leading ---------------------------------------------------------------------------------
-
     def count_deliveries(self) -> None:
         """Adds the queues' counts to the node's counters if this replica leads, and resets them."""
         self._reports.take_queue_counts(self.machine, is_leader=self.leader_term > 0)
@@ -283,6 +284,17 @@ class PartitionStore(PartitionRecords):
         """Records the latency of the first delivery of a row's records."""
         age_ms = self.clock.node_clock.wall_ms() - row.append_time_ms
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
+
+    def due_upgrade(self) -> bytes | None:
+        """Returns the command that raises an old partition to SERVED_VERSION_MIN. A mirror's copy
+        keeps its version, because it must apply each command as its source did."""
+        machine = self.machine
+        version = features.SERVED_VERSION_MIN
+        if machine.machine_version >= version or machine.mirror.role == Role.COPY:
+            return None
+        # The leader's clock is not running yet, so the command leaves the times as they are.
+        stamp = Stamp(machine.log_time_ms, machine.wall_time_ms)
+        return codec.encode(SetMachineVersion(stamp, version))
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         if is_leader:

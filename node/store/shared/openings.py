@@ -3,9 +3,10 @@
 A new instance stays *parked*, which means only on disk, until a client uses it or its due time
 arrives.
 
-The *opening* of an instance applies its topic's settings, and starts the queue for which the topic
-was created. It follows from the catalog, and precedes every other command of the instance. A topic
-that has default settings and no queue needs none.
+The *opening* of an instance raises it to SERVED_VERSION_MIN, applies its topic's settings, and
+starts the queue for which the topic was created. It follows from the catalog, and precedes every
+other command of the instance. An instance that an older release or a restore has left below that
+version gets an opening too, which only raises it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from cluster import features
-from node.partition.commands import Command, Configure, MarkIdle, OpenQueue
+from node.partition.commands import Command, Configure, MarkIdle, OpenQueue, SetMachineVersion
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.instances import Instances
 from node.store.metadata.policies.queues import settings_with_policies
@@ -50,17 +51,18 @@ class InstanceOpener:
     def open(self, host: LocalReplica, topics: Iterable[Topic]) -> None:
         """Proposes, as one entry of the group `host`, the openings that `topics` still lack.
 
-        No topic may occur twice. Raises RaftRefused and CorruptRow.
+        No topic may occur twice. Raises RaftRefused, CorruptRow and UnknownFormat.
         """
         shared = host.store
         assert isinstance(shared, SharedStore)
-        if self._catalog.counters.machine_version < features.PARKED_CREATIONS:
-            return
         commands: list[InstanceCommand] = []
         for topic in topics:
-            is_writable = topic.is_shared and not self._catalog.is_passive(topic.number)
-            if is_writable and shared.is_new(topic.number):
+            if not topic.is_shared or topic.is_hidden or topic.mirror:
+                continue
+            if shared.is_new(topic.number) and not self._catalog.is_passive(topic.number):
                 commands += self._commands(shared, topic)
+            elif shared.needs_upgrade(topic.number):
+                commands.append(_upgrade(shared, topic.number))
         if commands:
             proposal = propose_commands(host.raft, shared, commands)
             openings = dict.fromkeys((command.number for command in commands), proposal)
@@ -74,9 +76,9 @@ class InstanceOpener:
         assert stamp is not None, "an empty instance has no time to correct"
         commands: list[Command] = []
         due_at_ms = 0
+        version = features.SERVED_VERSION_MIN
         subscription = owning_queue(self._catalog, topic)
         if subscription is not None and subscription.kind is SubscriptionKind.QUEUE:
-            version = features.ACCOUNTS
             commands.append(
                 OpenQueue(stamp, subscription.subscription_id, 0, machine_version=version)
             )
@@ -88,6 +90,8 @@ class InstanceOpener:
                 due_at_ms = self._instances.due_at_ms(expiry_ms + DECLARATION_MS_MAX) or 0
             elif expiry_ms or settings.idle_expiry_ms:
                 due_at_ms = stamp.wall_time_ms  # Load it at once.
+        else:
+            commands.append(SetMachineVersion(stamp, version))
         machine_settings = settings_of(topic).machine
         if store.lacks_settings(machine_settings):
             commands.append(Configure(stamp, machine_settings))
@@ -97,6 +101,12 @@ class InstanceOpener:
             )
             for command in commands
         ]
+
+
+def _upgrade(shared: SharedStore, number: int) -> InstanceCommand:
+    data = shared.partial_instance(number).due_upgrade()
+    assert data is not None, f"instance {number} needs no upgrade"
+    return InstanceCommand(number, codec.decode(data), data, stays_parked=True)
 
 
 def _forget(

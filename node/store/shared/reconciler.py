@@ -164,7 +164,8 @@ class _Reconciler:
             self._opened_notices = fresh.stop
 
     def _open(self, numbers: Iterable[int]) -> None:
-        topics = map(self._catalog.topic, dict.fromkeys(numbers))
+        """Opens the new instances among these. An old one is raised only when it is used."""
+        topics = map(self._catalog.topic, filter(self._store.is_new, dict.fromkeys(numbers)))
         self._instances.open(self._host, filter(None, topics))
 
     def park(self, number: int, due_at_ms: int) -> None:
@@ -425,8 +426,10 @@ class _Reconciler:
             self._to_delete[number] = None
         else:
             topic = self._catalog.topic(number)
-            if topic and topic.is_shared and store.is_new(number):
-                self._to_load[number] = None  # Its opening was refused.
+            is_shared = topic is not None and topic.is_shared
+            with suppress(*OF_ONE_GROUP):  # The attempt has reported the damage.
+                if is_shared and (store.is_new(number) or store.needs_upgrade(number)):
+                    self._to_load[number] = None  # Its opening was refused.
 
     def _take_due(self, count: int) -> float | None:
         """Puts up to `count` due instances at the front of `_to_load`. Returns the seconds to wait

@@ -6,7 +6,6 @@ import contextlib
 import pytest
 
 from cluster.interfaces import StorageError
-from cluster.readiness import IN_SYNC
 from node.server.observability.health import Health
 from tests.simulation.replication.test_transfer_limit import (
     LIMIT,
@@ -40,20 +39,10 @@ async def until_awaiting_the_topic(cluster, health):
     await cluster.until(lambda: health.is_ready and "default/t" in health.awaited, "a catch-up")
 
 
-@pytest.mark.parametrize(
-    ("wipe", "has_old_leaders"),
-    [
-        (True, False),
-        pytest.param(False, False, marks=pytest.mark.longer),
-        pytest.param(True, True, marks=pytest.mark.longer),
-    ],
-)
+@pytest.mark.parametrize("wipe", [True, pytest.param(False, marks=pytest.mark.longer)])
 @with_transfers(setting=LIMIT)
-async def test_a_returning_node_waits_for_its_replicas(cluster, *, wipe, has_old_leaders):
+async def test_a_returning_node_waits_for_its_replicas(cluster, *, wipe):
     group_ids = await create(cluster, partitions=2)
-    if has_old_leaders:
-        for broker in cluster.brokers():
-            del broker.cluster.calls._served[IN_SYNC.name]
     await cluster.nodes[3].crash(wipe=wipe)
     await asyncio.sleep(3)  # Its partitions elect other leaders.
     await fill(cluster, group_ids, 8)

@@ -7,7 +7,6 @@ from collections import Counter
 
 import pytest
 
-from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import MemberState
 from cluster.worker_address import WORKER_ID_STEP as STEP
@@ -78,16 +77,9 @@ async def test_a_single_node_keeps_its_records_while_the_number_of_workers_chang
 
 
 @pytest.mark.longer
-def test_workers_wait_for_the_upgrade_and_then_share_the_leaderships() -> None:
-    def prepare(cluster: SimCluster) -> None:
-        cluster.nodes[3].machine_version_max = features.WORKERS - 1
-
+def test_added_workers_share_the_leaderships() -> None:
     async def scenario(cluster: SimCluster) -> None:
         cluster.machines[1].start(2)
-        cluster.machines[1].create(1).start()  # sooner than a supervisor would
-        await asyncio.sleep(1.0)
-        assert len(catalog_of(cluster).members()) == 3
-        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
         for node_id in (3, 2):
             await cluster.machines[node_id].stop()
             cluster.machines[node_id].start(2)
@@ -104,7 +96,7 @@ def test_workers_wait_for_the_upgrade_and_then_share_the_leaderships() -> None:
         assert leaders(cluster).total() == PARTITIONS
         assert {node_id % STEP for node_id in leaders(cluster)} == {1, 3}
 
-    with_records.run(scenario, nodes=3, workers=1, prepare=prepare)
+    with_records.run(scenario, nodes=3, workers=1)
 
 
 @pytest.mark.exhaustive

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Self
 
+from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.timing import retry
 from node.base.rpc.errors import RequestRefused
@@ -158,7 +159,13 @@ class SourceLink:
         return result
 
     def check_version(self, version: int) -> None:
-        """Rejects a newer source, whose commands would stop the nodes that apply them."""
+        """Rejects a source that is too old, and a newer one, whose commands would stop the nodes
+        that apply them."""
+        if version < features.SERVED_VERSION_MIN:
+            raise SourceError(
+                f"the source has machine version {version}, and a mirror needs quorumq"
+                f" {features.SERVED_RELEASE_MIN} or later there; upgrade the source"
+            )
         own = self._run.context.catalog.counters.machine_version
         if version > own:
             raise SourceError(
