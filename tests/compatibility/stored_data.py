@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from pathlib import Path
 from typing import Any
 
 from node.local_cluster import LocalCluster
@@ -10,6 +12,11 @@ from tests.compatibility.releases import CURRENT
 
 SETTINGS = {"retention_interval_ms": 200, "disk_ballast_bytes": 0}
 FREQUENT_CHECKPOINTS = {"checkpoint_entries_max": 10, "tail_bytes_max": "4KiB"}
+
+
+def checksums(folder: Path) -> dict[Path, str]:
+    files = (path for path in folder.rglob("*") if path.is_file() and path.name != "lock")
+    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 async def check_data_survived(cluster: LocalCluster, before: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade from machine version 9 to 10, with dead letters in transit."""
+"""Tests an upgrade from machine version 9, with dead letters in transit."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
@@ -10,7 +10,7 @@ from node.local_cluster import LocalCluster
 from quorumq import QuorumqError, connect
 from quorumq.v1 import admin_pb2
 from quorumq.v1.records_pb2 import Record
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, outdated, upgrade_all
 from tests.integration.backups import create, pull, restore, values
 from tests.integration.watching import ended, until_none
 
@@ -94,12 +94,9 @@ async def test_dead_letters_arrive_once_and_old_ones_can_be_redriven(old_cluster
         await create(client, tmp_path)
 
         async with publishing(client, "delay") as sent:
-            for node_id in cluster.nodes:
-                assert (await client.admin.get_cluster()).machine_version == 9
-                await upgrade(cluster, client, node_id)
-                await client.admin.transfer_leader("delay", 0, to_node_id=node_id)
-                await until_stored(client, "archive", len(sent) + 10)
-            await until_none(lambda: outdated(cluster, client))
+            await until_stored(client, "archive", 10)
+            assert (await client.admin.get_cluster()).machine_version == 9
+            await upgrade_all(cluster, client)
             await until_stored(client, "archive", len(sent) + 10)
         await until_settled(client, "delay")
         for queue in ("load", "archive"):

@@ -73,18 +73,27 @@ async def test_filters_leave_the_files_and_still_match(
 
 
 @pytest.mark.exhaustive
-async def test_a_node_without_filters_can_return_until_the_last_upgrade(release: Releases) -> None:
+async def test_a_node_without_filters_can_return_until_a_majority_is_upgraded(
+    release: Releases,
+) -> None:
     old, settings = release("5d78f39d").environment, SETTINGS | FREQUENT_CHECKPOINTS
     async with LocalCluster(environment=old, settings=settings, encrypted=True) as cluster:
         first = cluster.nodes[1]
         identity = read_identity(first.data_dir)
-        for environment in ({}, old):
-            first.kill()
-            first.environment.clear()
-            first.environment.update(environment)
-            await cluster.restart(1)
-            await until_converted(first)
-            assert read_identity(first.data_dir) == identity
+        await cluster.stop()
+        log_start = len(first.log_path.read_text())
+        first.environment.clear()
+        first.start()
+
+        async def is_starting() -> bool:
+            return "serves clients" not in first.log_path.read_text()[log_start:]
+
+        await until_none(is_starting)
+        first.kill()
+        first.environment.update(old)
+        await cluster.start()
+        await until_converted(first)
+        assert read_identity(first.data_dir) == identity
 
         for node in cluster.nodes.values():
             node.kill()

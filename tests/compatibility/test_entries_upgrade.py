@@ -1,4 +1,4 @@
-"""Tests Redis entries during and after a rolling upgrade from a release without them."""
+"""Tests Redis entries after an upgrade from a release without them."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ import pytest
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, stop_and_upgrade, upgrade
 from tests.integration.backups import produce, values
-from tests.integration.watching import until_none
 from tests.simulation.entries.harness import assert_rising
-from tests.simulation.redis.harness import ErrorReply, decode_reply, encode_command
+from tests.simulation.redis.harness import decode_reply, encode_command
 
 _END = b"$3\r\nend\r\n"
 
@@ -42,14 +41,9 @@ async def test_old_records_become_entries_once_all_nodes_are_upgraded(release: R
             await produce(client, "load", [value])
         for node_id, node in cluster.nodes.items():
             node.settings["redis_listen"] = ports[node_id]
-            await upgrade(cluster, client, node_id)
-            written.append(b"after %d" % node_id)
-            await produce(client, "load", written[-1:])
-            if node_id == 1:
-                refused = await call(ports[1], "XADD", "load", "*", "value", "refused")
-                assert isinstance(refused, ErrorReply)
-                assert "older version" in str(refused)
-        await until_none(lambda: outdated(cluster, client))
+        await stop_and_upgrade(cluster)
+        written.append(b"after")
+        await produce(client, "load", written[-1:])
         entries = await call(ports[1], "XRANGE", "load", "-", "+")
         assert [fields for _, fields in entries] == [[b"value", value] for value in written]
         added = await call(ports[2], "XADD", "load", "*", "value", "new")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import shutil
 import signal
@@ -22,8 +21,13 @@ from node.store.storage import keys
 from node.store.storage.folder import DataFolder
 from quorumq import connect
 from tests.compatibility.releases import CURRENT, PROGRAMS, Release, Releases
-from tests.compatibility.stored_data import FREQUENT_CHECKPOINTS, SETTINGS, check_data_survived
-from tests.compatibility.test_upgrade import outdated
+from tests.compatibility.stored_data import (
+    FREQUENT_CHECKPOINTS,
+    SETTINGS,
+    check_data_survived,
+    checksums,
+)
+from tests.compatibility.upgrading import outdated
 from tests.integration.watching import in_sync, until_none
 from tests.tiers import tiered
 
@@ -51,11 +55,6 @@ async def start(cluster: LocalCluster, code: Release) -> None:
     for node in cluster.nodes.values():
         node.environment = code.environment
     await cluster.start(timeout_s=90)
-
-
-def checksums(folder: Path) -> dict[Path, str]:
-    files = (path for path in folder.rglob("*") if path.is_file() and path.name != "lock")
-    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 def rows(folder: Path) -> dict[bytes, bytes]:

@@ -1,4 +1,4 @@
-"""Mirrors continue between releases, and through the upgrade of their standby."""
+"""Mirrors continue through upgrades, and wait while their source is too old."""
 
 from __future__ import annotations
 
@@ -9,18 +9,23 @@ import pytest
 
 from cluster import features
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
+from quorumq import Client, QuorumqError, connect
 from quorumq.v1.admin_pb2 import PLACEMENT_SHARED
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, upgrade
+from tests.compatibility.upgrading import SETTINGS, stop_and_upgrade, upgrade
 from tests.integration.mirrors import is_promoted, until_mirror, values
 from tests.integration.watching import until_none
 
 
+def waits_for_upgrade(mirror) -> bool:
+    return "a mirror needs quorumq 0.5.0 or later there; upgrade the source" in str(mirror)
+
+
 async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> None:
+    """The source has no feed of changes, so the standby's release has copied it by other means."""
     async with (
         LocalCluster(1, environment=release("60ec274c").environment) as old,
-        LocalCluster(1) as new,
+        LocalCluster(1, environment=release("48456098").environment) as new,
         await connect(old.servers) as source,
         await connect(new.servers) as standby,
     ):
@@ -34,7 +39,14 @@ async def test_a_queue_keeps_its_state_and_its_binding(release: Releases) -> Non
         await until_mirror(standby, "dr", lambda one: any(p.next_offset for p in one.parts))
         (done,) = await source.pull(queue.topic, queue.subscription, wait_ms=5_000)
         await source.settle([done.receipt], "ack")
+
+        await stop_and_upgrade(new)
+        await until_mirror(standby, "dr", waits_for_upgrade)
+        with pytest.raises(QuorumqError, match="upgrade the source"):
+            await standby.mirrors.create_mirror("other", f"quorumq://{old.servers}", pattern="^x$")
         await source.routing.publish("events", b"last")
+        await stop_and_upgrade(old)
+        await until_mirror(standby, "dr", lambda one: not waits_for_upgrade(one))
 
         await standby.mirrors.promote_mirror("dr")
         await until_mirror(standby, "dr", is_promoted)
@@ -65,7 +77,6 @@ async def test_what_an_earlier_release_has_mirrored_is_confined(release: Release
             await client.security.create_token(f"user-{queue}")
         await source.policies.set_policy("cap", "", length_max=2)
         await source.routing.publish("amq.fanout", b"before")
-        await standby.admin.create_topic("load")  # `upgrade` waits for its replicas.
         address = f"quorumq://{east.servers}"
         for name in "jobs", "gone":
             await standby.mirrors.create_mirror(
@@ -79,10 +90,10 @@ async def test_what_an_earlier_release_has_mirrored_is_confined(release: Release
         await source.routing.delete_queue("gone")
         await until_mirror(standby, "gone", lambda one: one.set_aside_topics)
 
-        for node_id in west.nodes:
-            await upgrade(west, standby, node_id)
-            await source.security.create_user(f"user-{node_id}")
-        await until_none(lambda: older_version(standby, features.CONFINED_COPIES))
+        await stop_and_upgrade(west)
+        await until_none(lambda: older_version(standby, features.MACHINE_VERSION))
+        await source.security.create_user("user-late")
+        await stop_and_upgrade(east)
         await source.routing.publish("amq.fanout", b"after")
         for _ in range(5):
             await standby.routing.publish("amq.fanout", b"own")
@@ -94,7 +105,7 @@ async def test_what_an_earlier_release_has_mirrored_is_confined(release: Release
             return " ".join(names ^ {f"user-{one}" for one in expected})
 
         await source.security.delete_user("user-gone")
-        await until_none(lambda: other_users("own", "jobs", *west.nodes))
+        await until_none(lambda: other_users("own", "jobs", "late"))
         await standby.mirrors.delete_mirror("gone", delete_topics=True)
         await until_none(lambda: other_users("own"))
         assert [one.user for one in await standby.security.list_tokens()] == ["user-own"]

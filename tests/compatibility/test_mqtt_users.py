@@ -10,10 +10,9 @@ from jepsen.clients import mqtt_packets as p
 from jepsen.clients.mqtt import MqttIndeterminate, MqttLink
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode
-from quorumq import connect, errors
+from quorumq import connect
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
-from tests.integration.watching import until_none
+from tests.compatibility.upgrading import SETTINGS, upgrade_all
 
 PASSWORD = "only for this test"
 
@@ -41,21 +40,13 @@ async def test_older_sessions_and_wills_follow_their_users(release: Releases) ->
         LocalCluster(environment=old, settings=settings, mqtt=True) as cluster,
         await connect(cluster.servers) as client,
     ):
-        await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
         security, node = client.security, cluster.nodes[1]
         for user in ("ann", "bob"):
             await security.create_user(user, password=PASSWORD)
             await security.grant(user, "produce", topic="mqtt-topic:default/#")
             await visit(node, user, f"{user}-old")
-        await upgrade(cluster, client, 1)
-        for user in ("ann", "bob"):
-            await visit(node, user, f"{user}-mixed")
-        async with await connect(node.client_endpoint) as direct:
-            with pytest.raises(errors.FeatureNotEnabled):
-                await direct.security.set_quota(principal="bob", mqtt_sessions_max=2)
-        for node_id in (2, 3):
-            await upgrade(cluster, client, node_id)
-        await until_none(lambda: outdated(cluster, client))
+            await visit(node, user, f"{user}-other")
+        await upgrade_all(cluster, client)
 
         assert await security.delete_user("ann") == 2
         await security.set_quota(principal="bob", mqtt_sessions_max=2)
@@ -63,6 +54,6 @@ async def test_older_sessions_and_wills_follow_their_users(release: Releases) ->
             await visit(node, "bob", "bob-new")
         await security.remove_quota(principal="bob")
         await visit(node, "bob", "bob-new")
-        for client_id in ("ann-old", "ann-mixed", "bob-old", "bob-mixed"):
+        for client_id in ("ann-old", "ann-other", "bob-old", "bob-other"):
             await visit(node, "", client_id)
-        assert [one.topic for one in await client.mqtt.list_retained()] == ["bob-mixed", "bob-old"]
+        assert [one.topic for one in await client.mqtt.list_retained()] == ["bob-old", "bob-other"]

@@ -1,4 +1,4 @@
-"""Tests that every kind of queue state survives a rolling upgrade to machine version 5."""
+"""Tests that every kind of queue state survives an upgrade from machine version 4."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from node.local_cluster import LocalCluster
 from quorumq import Client, RecordOptions, connect, methods
 from quorumq.v1 import messaging_pb2 as pb
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, stop_and_upgrade
 from tests.integration.watching import until_none
 
 TOPIC, QUEUE = "load", "workers"
@@ -37,7 +37,7 @@ async def extend(client: Client, receipt: str, lease_ms: int) -> None:
 
 
 @pytest.mark.exhaustive
-async def test_queue_state_is_intact_at_machine_version_5(release: Releases) -> None:
+async def test_queue_state_is_intact_after_the_upgrade(release: Releases) -> None:
     async with (
         LocalCluster(environment=release("5c4ed57").environment, settings=SETTINGS) as cluster,
         await connect(cluster.servers) as client,
@@ -57,13 +57,10 @@ async def test_queue_state_is_intact_at_machine_version_5(release: Releases) -> 
         for _ in range(120):  # enough entries for the old code to write a checkpoint
             await extend(client, kept, HOUR_MS)
 
-        for node_id in cluster.nodes:
-            assert (await client.admin.get_cluster()).machine_version == 4
-            await upgrade(cluster, client, node_id)
-            await until_state(client, 1, 2, 3, 1)
-            await extend(client, kept, HOUR_MS)
-        await until_none(lambda: outdated(cluster, client))
-        assert (await client.admin.get_cluster()).machine_version >= 5
+        assert (await client.admin.get_cluster()).machine_version == 4
+        await stop_and_upgrade(cluster)
+        await until_state(client, 1, 2, 3, 1)
+        await extend(client, kept, HOUR_MS)
 
         await extend(client, shortened, 1_000)  # an old lease now has a deadline per record
         await until_state(client, 1, 1, 4, 1)

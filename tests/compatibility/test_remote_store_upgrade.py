@@ -1,4 +1,4 @@
-"""A cluster keeps using the remote store of 5d78f39d through a rolling upgrade, and owns it."""
+"""A cluster keeps using the remote store of 5d78f39d through an upgrade, and owns it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, upgrade_all
 from tests.integration.backups import values
 from tests.integration.watching import until_none
 
@@ -39,10 +39,8 @@ async def test_the_upgraded_cluster_owns_its_store(release: Releases, tmp_path: 
         await connect(cluster.servers) as client,
     ):
         await client.admin.create_topic("load", local_retention_bytes=100_000)
-        for node_id in cluster.nodes:
-            await offload()
-            await upgrade(cluster, client, node_id)
-        await until_none(lambda: outdated(cluster, client))
+        await offload()
+        await upgrade_all(cluster, client)
         await offload()
         assert await values(client, "load") == sent
         assert not await client.admin.own_remote_store()

@@ -15,7 +15,7 @@ from node.local_cluster import LocalCluster
 from quorumq import Client, connect
 from quorumq.errors import TlsMismatch, Unauthenticated
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import outdated, upgrade
+from tests.compatibility.upgrading import upgrade_all
 from tests.integration.metrics import metrics
 from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import in_sync, nodes, until_none
@@ -38,10 +38,8 @@ async def test_a_running_cluster_is_secured_and_rotates_its_ca(release: Releases
             connect(cluster.servers) as plain,
             QueueLoad(plain, "load", pause_s=PAUSE_S).running() as old,
         ):
-            for node_id in cluster.nodes:
-                await upgrade(cluster, plain, node_id)
-                await old.progress(PROGRESS)
-            await until_none(lambda: outdated(cluster, plain))
+            await upgrade_all(cluster, plain)
+            await old.progress(PROGRESS)
             mixed = {"tls_mode": "allowed", "auth_mode": "permissive"}
             await roll(cluster, plain, old, "load", lambda i: tls.node_settings(i) | mixed)
             await roll(cluster, plain, old, "load", lambda _: {"tls_mode": "preferred"})

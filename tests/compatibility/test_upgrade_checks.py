@@ -1,4 +1,4 @@
-"""One rolling upgrade from each recent release, shared by a package of checks."""
+"""One upgrade from each recent release, shared by a package of checks."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from types import ModuleType
 
 import pytest
 
-from cluster import features
 from node.local_cluster import LocalCluster
-from quorumq import connect
+from quorumq import Client, connect
 from tests.compatibility import (
     upgrade_checks,
     upgrade_checks_22,
@@ -19,38 +18,67 @@ from tests.compatibility import (
     upgrade_checks_27,
 )
 from tests.compatibility.releases import Releases
-from tests.compatibility.test_upgrade import SETTINGS, outdated, upgrade
+from tests.compatibility.upgrading import SETTINGS, outdated, upgrade, upgrade_all
 from tests.integration.watching import until_none
 
 LISTENERS = dict.fromkeys(("http", "sqs", "kafka", "amqp", "redis", "activemq"), True)
 
 
+def checks_of(package: ModuleType, cluster: LocalCluster, client: Client) -> list:
+    modules = pkgutil.iter_modules(package.__path__)
+    names = (f"{package.__name__}.{module.name}" for module in modules)
+    return [importlib.import_module(name).check(cluster, client) for name in names]
+
+
+async def finish(checks: list) -> None:
+    for check in checks:
+        assert await anext(check, "ended") == "ended", f"{check} yields too often"
+
+
+@pytest.mark.parametrize(
+    ("commit", "has_mqtt", "package"),
+    [
+        pytest.param(
+            "df9194ee", False, upgrade_checks, id="df9194ee", marks=pytest.mark.exhaustive
+        ),
+        pytest.param(
+            "5d78f39d", True, upgrade_checks_22, id="5d78f39d", marks=pytest.mark.exhaustive
+        ),
+        pytest.param("2d91155b", True, upgrade_checks_24, id="2d91155b"),
+    ],
+)
+async def test_data_and_behaviour_survive_an_upgrade_of_all_nodes_at_once(
+    release: Releases, commit: str, has_mqtt: bool, package: ModuleType
+) -> None:
+    old = release(commit).environment
+    async with (
+        LocalCluster(environment=old, settings=SETTINGS, mqtt=has_mqtt, **LISTENERS) as cluster,
+        await connect(cluster.servers) as client,
+    ):
+        checks = checks_of(package, cluster, client)
+        for check in checks:
+            await anext(check)
+        await upgrade_all(cluster, client)
+        await finish(checks)
+
+
 @pytest.mark.parametrize(
     ("commit", "version", "package"),
     [
-        pytest.param("df9194ee", 15, upgrade_checks, id="df9194ee", marks=pytest.mark.exhaustive),
-        pytest.param(
-            "5d78f39d", 22, upgrade_checks_22, id="5d78f39d", marks=pytest.mark.exhaustive
-        ),
-        pytest.param("2d91155b", 24, upgrade_checks_24, id="2d91155b"),
         pytest.param("caa75d83", 26, upgrade_checks_26, id="caa75d83"),
         pytest.param("48456098", 27, upgrade_checks_27, id="48456098"),
     ],
 )
-async def test_data_and_behaviour_survive_the_upgrade(
+async def test_data_and_behaviour_survive_a_rolling_upgrade(
     release: Releases, commit: str, version: int, package: ModuleType
 ) -> None:
     old = release(commit).environment
-    listeners = LISTENERS | {"mqtt": version >= features.MQTT}
     async with (
-        LocalCluster(environment=old, settings=SETTINGS, **listeners) as cluster,
+        LocalCluster(environment=old, settings=SETTINGS, mqtt=True, **LISTENERS) as cluster,
         await connect(cluster.servers) as client,
     ):
         await client.admin.create_topic("load")  # `upgrade` waits for its replicas.
-        checks = [
-            importlib.import_module(f"{package.__name__}.{module.name}").check(cluster, client)
-            for module in pkgutil.iter_modules(package.__path__)
-        ]
+        checks = checks_of(package, cluster, client)
         for check in checks:
             await anext(check)
         await upgrade(cluster, client, 1)
@@ -60,5 +88,4 @@ async def test_data_and_behaviour_survive_the_upgrade(
         for node_id in (2, 3):
             await upgrade(cluster, client, node_id)
         await until_none(lambda: outdated(cluster, client))
-        for check in checks:
-            assert await anext(check, "ended") == "ended", f"{check} yields more than twice"
+        await finish(checks)

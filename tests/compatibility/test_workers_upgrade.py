@@ -1,4 +1,4 @@
-"""Workers in a cluster that is being upgraded from a release without them."""
+"""Workers in a cluster that is upgraded from a release without them."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from node.base import startup
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import Releases
+from tests.compatibility.upgrading import stop_and_upgrade
 from tests.integration.metrics import metrics
 from tests.integration.test_workers import WITHIN_S, assert_complete, exit_code_of, fill
 from tests.integration.watching import until_none
 
 
 @pytest.mark.exhaustive
-async def test_workers_wait_for_the_upgrade_and_then_lock_the_release_out(
+async def test_workers_start_after_the_upgrade_and_then_lock_the_release_out(
     release: Releases,
 ) -> None:
     old = release("a23290fc").environment
@@ -22,18 +23,8 @@ async def test_workers_wait_for_the_upgrade_and_then_lock_the_release_out(
         async with await connect(cluster.servers) as client:
             await fill(client)
         node = cluster.nodes[1]
-
-        async def upgrade(node_id: int, workers: int) -> None:
-            assert await cluster.stop_node(node_id) == startup.EXIT_OK
-            cluster.nodes[node_id].environment.clear()
-            cluster.nodes[node_id].settings["workers"] = workers
-            await cluster.restart(node_id, timeout_s=WITHIN_S)
-
-        await upgrade(1, workers=2)
-        assert "further workers need machine version 11" in node.log_path.read_text()
-        assert not (node.data_dir / "workers").exists(), "the release can still open it"
-        await assert_complete(cluster)
-        await upgrade(2, workers=1)
+        node.settings["workers"] = 2
+        await stop_and_upgrade(cluster)
 
         async def waiting() -> float:
             return 2 - (await metrics(node))["quorumq_worker_ready"]

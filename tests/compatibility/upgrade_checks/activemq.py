@@ -1,4 +1,4 @@
-"""Cron expressions keep their meaning, and new ones follow ActiveMQ only from version 16 on."""
+"""Cron expressions keep their meaning, and new ones follow ActiveMQ."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     (old,) = await client.schedules.list_schedules(queue="reports")
     yield
     await asyncio.to_thread(schedule)
-    yield
-    await asyncio.to_thread(schedule)
     schedules = await client.schedules.list_schedules(queue="reports")
-    assert sorted(one.timing.cron for one in schedules) == [CRON, CRON, f"activemq:{CRON}"]
+    assert sorted(one.timing.cron for one in schedules) == [CRON, f"activemq:{CRON}"]
     assert old in schedules

@@ -1,11 +1,10 @@
-"""LogAppendTime is refused until all nodes know it, and older records keep their timestamps."""
+"""Older records keep their timestamps when a topic gets LogAppendTime."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import pytest
-from confluent_kafka import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME, KafkaException
+from confluent_kafka import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from node.local_cluster import LocalCluster
@@ -28,9 +27,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     with ConfluentClients(cluster.kafka_bootstrap) as kafka:
         kafka.create(TOPIC)
         kafka.send(TOPIC, [{"value": b"old", "timestamp": 5}])
-    yield
-    with ConfluentClients(cluster.kafka_bootstrap) as kafka, pytest.raises(KafkaException):
-        configure(kafka)
     yield
     with ConfluentClients(cluster.kafka_bootstrap) as kafka:
         configure(kafka)

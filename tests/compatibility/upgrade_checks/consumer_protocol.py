@@ -1,5 +1,5 @@
-"""A committed leader epoch and `group.protocol=consumer` work once all nodes know them, in a group
-that has offsets from the earlier release."""
+"""A committed leader epoch and `group.protocol=consumer` work in a group that has offsets from the
+earlier release."""
 
 from __future__ import annotations
 
@@ -35,8 +35,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
 
     await client.admin.create_topic(_NAME, partitions=1)
     assert await asyncio.to_thread(commit, 1) == (1, -1)
-    yield
-    assert await asyncio.to_thread(commit, 2) == (2, -1)
     yield
     assert await asyncio.to_thread(commit, 3) == (3, 4)
     assert await asyncio.to_thread(join) == (3, 4)

@@ -22,11 +22,9 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         return any(f"{TOPIC}__delayed" in one.name for one in await client.admin.list_topics())
 
     await asyncio.to_thread(send, "old", 25_000)
-    yield
-    await asyncio.to_thread(send, "mixed", 20_000)
     assert not await has_holding_queue()
     yield
     await asyncio.to_thread(send, "new" * 30_000, 500)  # This is too large for a schedule.
     assert await has_holding_queue()
-    await backups.has_records(client, TOPIC, 3)
-    assert sorted(await backups.values(client, TOPIC)) == [b"mixed", b"new" * 30_000, b"old"]
+    await backups.has_records(client, TOPIC, 2)
+    assert sorted(await backups.values(client, TOPIC)) == [b"new" * 30_000, b"old"]

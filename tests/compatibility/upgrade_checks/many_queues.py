@@ -1,4 +1,4 @@
-"""A topic gets more than 1,000 queue subscriptions only once every node can apply that."""
+"""A topic that had reached the former limit of 1,000 queue subscriptions can get more."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         await client.admin.create_subscription(_TOPIC, f"pod-{number}", kind="queue")
 
     await client.admin.create_topic(_TOPIC)
-    yield
     for first in range(0, _OLD_LIMIT, _AT_ONCE):
         await asyncio.gather(*map(subscribe, range(first, first + _AT_ONCE)))
     with pytest.raises(QuotaReached):

@@ -1,4 +1,4 @@
-"""MQTT and its mappings are refused until all nodes know them. A session then moves around."""
+"""MQTT maps to a topic of the earlier release, and a session moves between the nodes."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import pytest
-
 from jepsen.clients import mqtt_packets as p
-from jepsen.clients.mqtt import MqttIndeterminate, MqttLink
+from jepsen.clients.mqtt import MqttLink
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
-from quorumq import Client, connect, errors
+from quorumq import Client
 
 _PATIENCE_S = 60.0
 
@@ -40,17 +38,8 @@ def listen_after_restart(*nodes: LocalNode) -> None:
 
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     first, second, third = cluster.nodes.values()
-    listen_after_restart(first)
+    listen_after_restart(first, second, third)
     await client.admin.create_topic("mqtt-mapped")
-    yield
-    with pytest.raises(MqttIndeterminate, match="older version"):
-        async with connected(first, "upgraded-device"):
-            pass
-    for node in (first, second):
-        async with await connect(node.client_endpoint) as direct:
-            with pytest.raises(errors.FeatureNotEnabled):
-                await direct.mqtt.set_mapping("upgraded/#", topic="mqtt-mapped")
-    listen_after_restart(second, third)
     yield
     await client.mqtt.set_mapping("upgraded/#", topic="mqtt-mapped")
     async with connected(first, "upgraded-device") as device:

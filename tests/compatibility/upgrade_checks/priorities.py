@@ -16,9 +16,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     yield
     await _drain(client)
     await _receive_and_return(client)
-    yield
-    await _drain(client)
-    await _receive_and_return(client)
     await _drain(client)
 
 

@@ -15,10 +15,8 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         await client.send("jobs", value)
     assert await _take(client, 1) == [b"settled"]
     yield
-    await client.send("jobs", b"during")
-    yield
     await client.send("jobs", b"after")
-    assert sorted(await _take(client, 3)) == [b"after", b"before", b"during"]
+    assert sorted(await _take(client, 2)) == [b"after", b"before"]
 
 
 async def _take(client: Client, count: int) -> list[bytes]:

@@ -28,7 +28,7 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
             return await redis.execute_command("XDELEX", "redis-in", "ACKED", "IDS", 1, job)
 
     async def wake_readers() -> None:
-        """Blocks a reader on each node, so that old and new ones wait at the same leader."""
+        """Blocks a reader on each node, so that they all wait at the same leader."""
         async with AsyncExitStack() as stack:
             urls = [node.redis_url for node in cluster.nodes.values()]
             links = [await stack.enter_async_context(Redis.from_url(u, protocol=2)) for u in urls]
@@ -48,8 +48,5 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     await client.admin.create_subscription("redis-in", "audit", kind="stream")
     assert await work(1) == [1]
     yield
-    assert await work(2) == [1]
-    await wake_readers()
-    yield
-    assert await work(3) == [2]
+    assert await work(2) == [2]
     await wake_readers()

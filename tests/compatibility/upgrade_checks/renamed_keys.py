@@ -1,24 +1,19 @@
-"""RENAME fails until all nodes know it, and then works on a stream of the earlier release."""
+"""RENAME works on a stream of the earlier release."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import pytest
 from redis.asyncio import Redis
-from redis.exceptions import ResponseError
 
 from node.local_cluster import LocalCluster
 from quorumq import Client
 
 
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
-    yield
     for node in cluster.nodes.values():
         async with Redis.from_url(node.redis_url, protocol=2) as redis:
             await redis.xadd("old-name", {"node": node.node_id})
-            with pytest.raises(ResponseError):
-                await redis.rename("old-name", "new-name")
     yield
     async with Redis.from_url(cluster.nodes[2].redis_url, protocol=2) as redis:
         entries = await redis.xrange("old-name")

@@ -17,7 +17,7 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     sent: dict[str, list[bytes]] = {}
 
     async def create_and_send(stage: str) -> None:
-        """Creates names through an old and a new node, and sends to all that exist."""
+        """Creates names through two nodes, and sends to all that exist."""
         for node_id in (1, 2):
             node, value = cluster.nodes[node_id], f"{stage} {node_id}".encode()
             sent[f"placed-{stage}-{node_id}"] = []
@@ -28,8 +28,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
                     values.append(value)
 
     await create_and_send("before")
-    yield
-    await create_and_send("during")
     yield
     await create_and_send("after")
     async with Redis.from_url(cluster.nodes[3].redis_url, protocol=2) as redis:

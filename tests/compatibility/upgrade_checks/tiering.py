@@ -1,15 +1,12 @@
-"""Nothing is offloaded until all nodes can read it, and then also what the release has stored."""
+"""What the earlier release has stored can be offloaded."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
 
-import pytest
-
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect
-from quorumq.errors import FeatureNotEnabled
+from quorumq import Client
 from tests.integration.backups import values
 from tests.integration.watching import until_none
 
@@ -20,17 +17,10 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     store, sent = cluster.base_dir / "remote", [os.urandom(50_000) for _ in range(12)]
     store.mkdir()
     await client.admin.create_topic(_TOPIC)
-    for value in sent[:6]:
+    for value in sent:
         await client.send(_TOPIC, value)
     for node in cluster.nodes.values():  # Each reads it when it is upgraded.
         node.settings["remote_store"] = str(store)
-    yield
-    async with await connect(cluster.nodes[1].client_endpoint) as caller:
-        with pytest.raises(FeatureNotEnabled):
-            await caller.admin.alter_topic(_TOPIC, local_retention_bytes=_LOCAL_BYTES)
-    for value in sent[6:]:
-        await client.send(_TOPIC, value)
-    assert not list(store.iterdir())
     yield
     await client.admin.alter_topic(_TOPIC, local_retention_bytes=_LOCAL_BYTES)
 

@@ -18,8 +18,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         for _ in range(9):
             await client.send(topic, b"job")
         await client.admin.seek(topic, "queue", 2)
-    yield
-    for topic in _TOPICS:
         (pulled,) = await client.pull(topic, "queue", 1, wait_ms=10_000)
         await client.settle([pulled.receipt], "dead_letter")
         assert not (await client.admin.describe_subscription(topic, "queue")).HasField("account")

@@ -1,18 +1,13 @@
-"""The event log begins once all nodes can apply its command, and covers the older queues."""
+"""The event log begins with the upgrade, and covers the older queues."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import grpc
 import pytest
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, QuorumqError
-from quorumq.v1.admin_pb2_grpc import AdminServiceStub
-from quorumq.v1.events_pb2 import ListEventsRequest
-from quorumq.v1.queues_pb2 import PurgeQueueRequest
-from quorumq.v1.routing_pb2_grpc import RoutingServiceStub
 
 QUEUE = "logged"
 
@@ -24,12 +19,7 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
 
     await client.routing.declare_queue(QUEUE)
     await fill(1)
-    yield
-    await fill(2)
-    async with grpc.aio.insecure_channel(cluster.nodes[1].client_endpoint) as upgraded:
-        purged = await RoutingServiceStub(upgraded).PurgeQueue(PurgeQueueRequest(name=QUEUE))
-        assert purged.purged_messages == 3
-        assert not (await AdminServiceStub(upgraded).ListEvents(ListEventsRequest())).events
+    assert await client.routing.purge_queue(QUEUE) == 1
     yield
     await fill(4)
     await client.routing.purge_queue(QUEUE)

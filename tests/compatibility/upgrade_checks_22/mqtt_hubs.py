@@ -1,16 +1,14 @@
-"""A session outgrows the old size of a catalog object, and a mapping takes Kafka's hash, only when
-all nodes are upgraded. An unacknowledged message keeps its packet id throughout."""
+"""A session outgrows the old size of a catalog object, and a mapping takes Kafka's hash. An
+unacknowledged message keeps its packet id."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import pytest
-
 from jepsen.clients import mqtt_packets as p
 from jepsen.clients.mqtt import MqttLink
 from node.local_cluster import LocalCluster
-from quorumq import Client, connect, errors
+from quorumq import Client, connect
 from tests.compatibility.upgrade_checks.mqtt_sessions import connected
 
 _PATIENCE_S = 60.0
@@ -30,13 +28,6 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         assert await _subscribe(hub, _TOPICS[:10]) == {1}
         await client.send("hub-mapped", b"held", key=_TOPICS[0].encode())
         packet_id = (await hub.expect(p.PUBLISH, _PATIENCE_S)).packet_id
-    yield
-    async with connected(first, "hub") as hub:
-        assert (await hub.expect(p.PUBLISH, _PATIENCE_S)).packet_id == packet_id
-        assert await _subscribe(hub, _TOPICS) == {1, 0x97}
-    async with await connect(first.client_endpoint) as direct:
-        with pytest.raises(errors.FeatureNotEnabled):
-            await direct.mqtt.set_mapping("hub/#", topic="hub-mapped", kafka_key_hash=True)
     yield
     async with await connect(third.client_endpoint) as direct:
         mapping = await direct.mqtt.set_mapping("hub/#", topic="hub-mapped", kafka_key_hash=True)

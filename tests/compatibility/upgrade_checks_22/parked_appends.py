@@ -14,14 +14,13 @@ async def check(cluster, client):
     for number, name in enumerate(NAMES):
         await client.routing.declare_queue(name, placement="shared", length_max=2 + number)
         await client.routing.bind("copied", queue=name)
-    await publish(b"old")
-    yield
-    await publish(b"mixed")
+    await publish(b"first")
+    await publish(b"second")
     yield
     await publish(b"new")
     for number, name in enumerate(NAMES[:4]):
         await client.send(name, b"alone")
-        expected = [b"old", b"mixed", b"new", b"alone"][-2 - number :]
+        expected = [b"first", b"second", b"new", b"alone"][-2 - number :]
         await client.routing.get_queue(name)  # It waits for the evictions.
         values = []
         while len(values) < len(expected):

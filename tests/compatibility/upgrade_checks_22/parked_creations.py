@@ -25,8 +25,6 @@ async def check(cluster, client):
 
     await create("old")
     yield
-    await create("mixed")
-    yield
     await create("new")
     for name in names:
         with pytest.raises(QuorumqError, match="maximum length"):

@@ -56,7 +56,7 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         await publish(b"%d" % stage)
         await await_letters(stage)
         await read_entry(b"%d-0" % stage)
-        if stage < 3:
+        if stage == 2:
             yield
 
     async with Redis.from_url(node.redis_url, protocol=2) as redis:

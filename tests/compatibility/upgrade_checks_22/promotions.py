@@ -1,4 +1,4 @@
-"""Dead letters move between releases while a standby follows, and continue after its promotion."""
+"""Dead letters of the earlier release reach a standby, and continue after its promotion."""
 
 from __future__ import annotations
 
@@ -31,16 +31,14 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         for name in JOBS, DEAD:
             await client.admin.create_topic(name)
         await client.admin.create_subscription(JOBS, "queue", kind="queue", dead_letter_topic=DEAD)
+        await give_up(client, b"before")
+        yield
         await standby.mirrors.create_mirror(
             "dr", f"quorumq://{cluster.servers}", pattern="^promoted-"
         )
-        await give_up(client, b"before")
-        yield
-        await give_up(client, b"during")
-        yield
         await give_up(client, b"after")
         await until_dead(standby, b"after")
         await standby.mirrors.promote_mirror("dr", force=True)
         await until_mirror(standby, "dr", is_promoted)
         await give_up(standby, b"promoted")
-        assert await values(standby, DEAD) == [b"before", b"during", b"after", b"promoted"]
+        assert await values(standby, DEAD) == [b"before", b"after", b"promoted"]

@@ -1,4 +1,4 @@
-"""Queues that the release has filled are ranked, also while older nodes lead them."""
+"""Queues that the release has filled are ranked."""
 
 from quorumq import connect
 from quorumq.v1.queues_pb2 import LIST_ORDER_BACKLOG
@@ -14,7 +14,5 @@ async def check(cluster, client):
         await client.routing.declare_queue(f"ranked-{count}", placement="shared")
         for _ in range(count):
             await client.send(f"ranked-{count}", b"job")
-    yield
-    assert await ranked() == ["ranked-2", "ranked-1"]
     yield
     assert await ranked() == ["ranked-2", "ranked-1"]

@@ -26,7 +26,6 @@ async def check(cluster, client):
         prefers_shared=True,
     )
     async with publishing(client, "letters.delay") as sent:
-        yield
         await reject(client, "letters.jobs", JOBS[10:20])
         yield
     await until_settled(client, "letters.delay")

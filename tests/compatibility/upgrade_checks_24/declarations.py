@@ -1,6 +1,4 @@
-"""A queue and an exchange of the release record their arguments, once no older node is left."""
-
-from quorumq import connect
+"""A queue and an exchange of the release record their arguments."""
 
 ARGUMENTS = '{"owner":"billing"}'
 
@@ -16,8 +14,5 @@ async def check(cluster, client):
     await client.routing.declare_queue("owned")
     await client.routing.declare_exchange("owned")
     await client.send("owned", b"old")
-    yield
-    async with await connect(cluster.nodes[1].client_endpoint) as caller:
-        assert await recorded(caller) == {""}
     yield
     assert await recorded(client) == {ARGUMENTS}

@@ -1,4 +1,4 @@
-"""Topics record their denied sources once all nodes can, also for routes from before."""
+"""Topics record their denied sources, also for routes from before the upgrade."""
 
 from tests.integration.watching import until_none
 
@@ -14,7 +14,5 @@ async def check(cluster, client):
     await client.routing.declare_queue("denied-tap")
     await client.routing.bind("denied-source", queue="denied-tap")
     await client.security.grant("group:tap", "consume", topic="default/denied-source", deny=True)
-    yield
-    assert not await sources()
     yield
     await until_none(missing)

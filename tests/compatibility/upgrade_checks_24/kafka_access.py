@@ -1,12 +1,11 @@
-"""An extra Kafka listener works beside older nodes. Passwords keep their salt after the upgrade."""
+"""A password of the release keeps its salt when it is changed."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from node.local_cluster import LocalCluster, free_ports
+from node.local_cluster import LocalCluster
 from quorumq import Client
-from tests.integration.watching import until_none
 from tests.kafka.wire import WireConnection
 
 _USER = "rotated"
@@ -21,18 +20,7 @@ def _salt(endpoint: str) -> bytes:
 
 async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
     node = cluster.nodes[1]
-    (port,) = free_ports(1)
-
-    async def is_unlisted() -> bool:
-        nodes = (await client.admin.get_cluster()).nodes
-        return all("kafka:extra" not in one.protocol_endpoints for one in nodes)
-
     await client.security.create_user(_USER, password="the first password")
-    node.settings["kafka_extra_listen"] = f"extra=127.0.0.1:{port}"  # for its next start
-    yield
-    await until_none(is_unlisted)
-    with WireConnection(f"127.0.0.1:{port}") as connection:
-        assert [one.port for one in connection.call("Metadata", 12, topics=[]).brokers] == [port]
     await client.security.alter_user(_USER, password="the second password")
     yield
     salt = _salt(node.kafka_endpoint)

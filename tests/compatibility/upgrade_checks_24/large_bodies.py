@@ -17,7 +17,6 @@ async def check(cluster, client):
             await exchange.publish(aio_pika.Message(body), "")
 
     await publish(BODIES[0])
-    yield
     await publish(BODIES[1])
     yield
     await publish(BODIES[2])

@@ -39,11 +39,10 @@ async def check(cluster: LocalCluster, client: Client) -> AsyncIterator[None]:
         await client.routing.declare_queue(name)
     for _ in range(3):
         await client.send(_FULL, b"kept")
-    for policy_of_empty in (_EMPTY, "one-message"):
-        yield
-        await repeat_policies()
-        assert await state(_FULL) == (_FULL, 3)
-        assert await state(_EMPTY) == (policy_of_empty, 0)
+    yield
+    await repeat_policies()
+    assert await state(_FULL) == (_FULL, 3)
+    assert await state(_EMPTY) == ("one-message", 0)
 
     warnings = (await client.policies.get_effective_settings(queue=_FULL)).warnings
     assert any("set-matching" in one for one in warnings)

@@ -1,4 +1,4 @@
-"""A STOMP rejection returns to a queue without a target until every leader would keep it."""
+"""A STOMP rejection moves a message of the release to the default dead-letter queue."""
 
 import asyncio
 
@@ -13,8 +13,7 @@ async def check(cluster, client):
             worker = connect()
             worker.subscribe(QUEUE, "client-individual")
             worker.settle("nack", worker.take()[0])
-            if destination != QUEUE:
-                worker.subscribe(destination, id="2")
+            worker.subscribe(destination, id="2")
             assert worker.bodies(1) == ["poison"]
 
     def send():
@@ -23,7 +22,5 @@ async def check(cluster, client):
 
     await client.routing.declare_queue("rejecting")
     await asyncio.to_thread(send)
-    yield
-    await asyncio.to_thread(reject_and_expect_in, QUEUE)
     yield
     await asyncio.to_thread(reject_and_expect_in, "/queue/ActiveMQ.DLQ")

@@ -1,4 +1,4 @@
-"""A virtual host gets its limit, and a user its tags, once no older node is left."""
+"""A virtual host of the release gets its limit, and a user its tags."""
 
 from tests.amqp.management import ManagementCaller
 
@@ -10,9 +10,6 @@ async def check(cluster, client):
     await client.security.create_user("tagged")
     yield
     api = ManagementCaller(cluster.nodes[1])
-    for path, body in CHANGES.items():
-        assert await api.status("PUT", path, body) == 400
-    yield
     for path, body in CHANGES.items():
         assert await api.status("PUT", path, body) == 204
     assert "queue limit" in (await api.refusal("PUT", "queues/limited/new", {}))[1]

@@ -1,4 +1,4 @@
 """The checks that share a rolling upgrade from release 48456098, which has machine version 27.
 
-They have the form that `upgrade_checks` describes. The MQTT listener is on from the start.
+They have the form that `upgrade_checks_26` describes.
 """

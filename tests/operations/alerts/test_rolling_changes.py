@@ -7,7 +7,7 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.compatibility.releases import build
 from tests.compatibility.test_securing import until_all
-from tests.compatibility.test_upgrade import outdated
+from tests.compatibility.upgrading import outdated
 from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import until_none
 from tests.operations.alerts.harness import restart_and_check, run, scenario, watched
