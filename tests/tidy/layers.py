@@ -114,7 +114,7 @@ EXCEPTIONS = {
     ("node.store.metadata.events.names",): ("node.store.metadata.topics.names",),
     # The connections between nodes are set up and used here.
     ("node.server", "node.base.rpc", "node.base.tls"): (
-        *_each("cluster", "identity multiplexer peer_server transport"),
+        *_each("cluster", "identity multiplexer old_peers peer_server transport"),
         *_TLS,
     ),
     # The supervisor clears the reservations of a worker without importing a whole cluster.
