@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from node.api.auth.options import SecurityOptions
+from tests.simulation import old_state
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 
@@ -40,6 +41,7 @@ async def running_cluster(
     auth=None,
     security=None,
     machine_version=None,
+    old_version=None,
     prepare=None,
     **options,
 ):
@@ -48,15 +50,19 @@ async def running_cluster(
     `host`, `broker` and `services` hold fields of HostOptions, BrokerOptions and ServiceOptions.
     `auth` is an AuthMode, and `security` holds further fields of SecurityOptions. `machine_version`
     is that of all nodes, or a dict by node id. `prepare(cluster)` runs just before the start.
+    old_state.py describes `old_version`.
     """
     cluster = kind(random, **options)
     host_options = replace(cluster.options.host, **host or {})
     cluster.options = replace(cluster.options, host=host_options, **broker or {})
+    machine_version = old_version or machine_version
     if isinstance(machine_version, int):
         machine_version = dict.fromkeys(cluster.nodes, machine_version)
     for node_id, version in (machine_version or {}).items():
         cluster.nodes[node_id].machine_version_max = version
     with ExitStack() as stack:
+        if old_version:
+            stack.enter_context(old_state.serving(old_version))
         services = dict(services or {})
         if auth is not None:
             services["security"] = stack.enter_context(_security_options(auth, **security or {}))

@@ -21,6 +21,7 @@ from tests.simulation.matrix.receivers import RECEIVERS
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.mirrors.test_standby import PLACEMENTS, create_queue, finish, send
 from tests.simulation.observability.test_replica_metrics import by_subscription
+from tests.simulation.old_state import upgrade
 from tests.simulation.redis.harness import with_redis
 from tests.simulation.shared.harness import checkpoint, restart_all, salvage
 
@@ -218,11 +219,12 @@ async def test_accounts_survive_a_restore_a_move_a_restart_and_a_failover(scene,
 
 @pytest.mark.longer
 @PLACEMENTS
-@with_backups(machine_version=features.ACCOUNTS - 1)
+@with_backups(old_version=features.ACCOUNTS - 1)
 async def test_the_accounts_of_an_older_backup_begin_at_its_restore(scene, *, placement):
     await use(scene, placement)
     assert not (await account_of(scene.cluster, "t", "queue")).since_ms
     await scene.create()
+    await upgrade(scene.cluster)
     async with scene.restored() as client:
         for name in ("queue", "stream"):
             account = (await client.admin.describe_subscription("t", name)).account

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from cluster import features
 from node.cli.resources.topics import _print_partitions
 from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
@@ -68,14 +67,7 @@ async def test_contradicting_settings_are_refused_in_either_order(_cluster, clie
     assert not config.HasField("local_retention_ms")
 
 
-@pytest.mark.parametrize(
-    ("options", "error"),
-    [
-        ({"remote_store": False}, errors.InvalidRequest),
-        ({"machine_version": features.TIERING - 1}, errors.FeatureNotEnabled),
-    ],
-)
-def test_tiering_needs_a_store_and_its_machine_version(options, error):
+def test_tiering_needs_a_store():
     async def scenario(_cluster, client):
         await client.admin.create_topic("t", local_retention_bytes=0)
         for call in (
@@ -83,10 +75,10 @@ def test_tiering_needs_a_store_and_its_machine_version(options, error):
             client.admin.alter_topic("t", local_retention_ms=1),
             client.policies.set_policy("p", "", local_retention_ms=1),
         ):
-            with pytest.raises(error):
+            with pytest.raises(errors.InvalidRequest):
                 await call
 
-    with_remote_store.run(scenario, **options)
+    with_remote_store.run(scenario, remote_store=False)
 
 
 @with_remote_store

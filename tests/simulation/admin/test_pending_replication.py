@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from kafka.protocol import admin as wire
 
-from cluster import features
 from node.cli.nodes.cluster import problems_of, warnings_of
 from node.store.metadata.topics.replication import pending_factor
 from quorumq import Client
@@ -108,22 +107,6 @@ def test_a_topic_restored_on_too_few_nodes_regains_its_factor() -> None:
 
     with repeatable_process(1):
         simulated.run(scenario, nodes=1)
-
-
-@pytest.mark.longer
-@simulated(nodes=1, machine_version={1: features.PENDING_REPLICATION - 1})
-async def test_the_factor_rises_only_after_the_upgrade(cluster):
-    first = cluster.nodes[1]
-    async with await ClusterBackend(cluster).connect() as client:
-        await client.admin.create_topic("t")
-        await grow(cluster, 2, 3)
-        await asyncio.sleep(2.0)
-        assert await factors(client) == {"t": (1, 3)}
-        await first.stop()
-        first.machine_version_max = features.MACHINE_VERSION
-        first.start()
-        await asyncio.sleep(3.0)
-        assert await factors(client) == {"t": (3, 0)}
 
 
 @pytest.mark.longer

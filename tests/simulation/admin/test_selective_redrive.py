@@ -6,7 +6,7 @@ from node.api.admin import dead_letter_summary
 from node.delivery.dead_letters.selection import decode_arguments, encode_arguments
 from node.store.metadata.topics.model import is_topic_name
 from quorumq import OperationState
-from quorumq.errors import FeatureNotEnabled, InvalidRequest, NotFound
+from quorumq.errors import InvalidRequest, NotFound
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin.monitoring_harness import shop
 
@@ -71,15 +71,6 @@ async def test_only_the_selected_positions_are_redriven_and_only_once(s):
         await s.redrive(records=[(2, 0)])
     with pytest.raises(InvalidRequest):
         await s.redrive(records=[(0, n) for n in range(1_001)])
-
-
-@shop
-async def test_a_selection_is_rejected_while_a_node_lacks_the_calls_for_it(s):
-    for broker in s.cluster.brokers():
-        del broker.cluster.calls._served["redrive.knows_selections"]
-    with pytest.raises(FeatureNotEnabled, match="older version"):
-        await s.redrive(reason="no")
-    assert await s.admin.list_operations() == []
 
 
 @pytest.mark.parametrize("source_topic", ["", "default/jobs"])

@@ -2,14 +2,18 @@
 
 import asyncio
 import json
+from copy import deepcopy
+from dataclasses import replace
 
 import pytest
 
-from cluster import features
+from node.messaging.queues.replicated.declarations import QueueDeclarations
+from node.messaging.routing.topology import RoutingTopology
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import EpochSeconds
 from node.protocols.http.adapter import HttpAdapter
+from node.store.metadata.topics.recorded_arguments import before_stored_declarations
 from quorumq.errors import AlreadyExists, InvalidRequest
 from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfig
 from tests.conformance.delivery_backends import ClusterBackend
@@ -20,7 +24,6 @@ from tests.simulation.amqp.test_publishing import confirming
 from tests.simulation.amqp10.harness import ignored_settings, with_amqp10
 from tests.simulation.amqp10.management import Management
 from tests.simulation.backup.harness import with_backups
-from tests.simulation.groups.test_placement import upgrade
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.policies.harness import set_policy
 from tests.simulation.protocol_servers import NO_PORT, server_parts
@@ -101,9 +104,30 @@ async def test_arguments_read_back_through_every_interface(cluster, channel, cli
     assert (await listed(cluster, "exchanges"))["x"] == OWNER
 
 
+def omit_arguments(patch):
+    """Makes declarations store what they did before release 0.5.0."""
+    declare_queue = QueueDeclarations.declare
+    declare_exchange = RoutingTopology.declare
+
+    def older_queue(self, key, name, spec, call, **options):
+        older = deepcopy(spec.subscription_config)
+        older.declared.CopyFrom(before_stored_declarations(spec.config))
+        spec = replace(spec, subscription_config=older)
+        return declare_queue(self, key, name, spec, call, **options)
+
+    def older_exchange(self, wanted, deadline):
+        return declare_exchange(self, replace(wanted, arguments_json=""), deadline)
+
+    patch.setattr(QueueDeclarations, "declare", older_queue)
+    patch.setattr(RoutingTopology, "declare", older_exchange)
+
+
 @pytest.mark.longer
-@with_amqp10(nodes=1, machine_version=features.STORED_DECLARATIONS - 1)
-async def test_older_resources_record_their_arguments_and_keep_their_messages(cluster):
+@with_amqp10(nodes=1)
+async def test_older_resources_record_their_arguments_and_keep_their_messages(
+    cluster, *, monkeypatch
+):
+    omit_arguments(monkeypatch)
     channel = await confirming(cluster)
     exchange = {"name": "x", "type": "direct", "durable": True, "arguments": OWNER}
     await api(cluster, "PUT", "exchanges/%2F/x", exchange)
@@ -112,8 +136,7 @@ async def test_older_resources_record_their_arguments_and_keep_their_messages(cl
         await put(cluster, name, stored)
         await streams.fill(channel, b"kept", key=name)
     assert (await listed(cluster, "exchanges"))["x"] == {}
-    await upgrade(cluster, 1)
-    await asyncio.sleep(10)
+    monkeypatch.undo()
     channel = await cluster.channel()
     await channel.declare("classic", arguments(queue_type="quorum", note=1), durable=True)
     assert (await listed(cluster))["classic"] == CLASSIC

@@ -228,9 +228,3 @@ async def test_consumers_of_any_speed_pass_a_failover_without_gap_or_repeat(clus
     await asyncio.gather(*map(arrived, readers))
     reads = sum(cluster.nodes[node_id].broker.counters.read_streams_now for node_id in others)
     assert reads == len(others) + 1  # One node has no replica, and relays.
-
-
-@with_amqp(nodes=1, machine_version=23)
-async def test_a_stream_needs_an_upgraded_cluster(cluster):
-    with closes("channel", 406, "version"):
-        await declare(await cluster.channel())

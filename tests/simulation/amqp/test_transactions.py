@@ -1,11 +1,9 @@
 """Tests that tx.commit is atomic across replicated queues and the channel's acknowledgements."""
 
 import asyncio
-from contextlib import nullcontext
 
 import pytest
 
-from cluster import features
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
@@ -13,9 +11,8 @@ from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.admin_harness import ask
 from tests.simulation.amqp.client import ClosedByServer, closes
-from tests.simulation.amqp.harness import AmqpCluster, with_amqp
+from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import bodies
-from tests.simulation.harness import simulated
 from tests.simulation.transient.harness import leave_no_space
 from tests.tiers import tiered
 
@@ -243,23 +240,6 @@ async def test_one_commit_acknowledges_more_messages_than_a_request_holds(cluste
     await channel.call(m.TxCommit())
     await channel.close()
     assert await (await cluster.channel()).count("in") == 0
-
-
-@pytest.mark.longer
-@simulated(kind=AmqpCluster, nodes=1, machine_version={1: features.TRANSACTIONS - 1})
-async def test_a_cluster_below_the_machine_version_commits_in_parts(cluster):
-    channel = await with_jobs(cluster, b"first", b"second")
-    await channel.declare("full", FULL)
-    for is_refused in (False, True):
-        job = await channel.get("in")
-        channel.ack(job.delivery_tag)
-        channel.publish("a", job.body)
-        channel.publish("full")
-        with closes("channel", 406, "partial tx completion") if is_refused else nullcontext():
-            await channel.call(m.TxCommit())
-    channel = await channel.client.channel()
-    assert await drained(channel, "in") == [b"second"]
-    assert await drained(channel, "a") == [b"first", b"second"]
 
 
 def failover_cases():

@@ -5,15 +5,12 @@ import hmac
 
 import pytest
 
-from cluster import features
 from node.api.auth.credentials import Origin, SignedRequest
 from node.api.auth.failed_logins import USER_FAILURES_BURST
 from node.api.context import RequestContext
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import QUEUE, caller, refused, root, secured
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 
 SCOPE = "20300101/us-east-1/sqs/aws4_request"
 
@@ -117,28 +114,3 @@ async def test_wrong_signatures_are_throttled_and_right_ones_survive_a_restart(s
     with refused("THROTTLED"):
         await who(setup, signer(key_id, "guess"))
     assert (await who(setup, signer(key_id, secret))).principal == "ada"
-
-
-def test_no_key_is_stored_until_the_last_node_is_upgraded():
-    async def main(random):
-        cluster = SimCluster(random, nodes=3)
-        old = cluster.nodes[3]
-        current, old.machine_version_max = old.machine_version_max, features.ACCESS_KEYS - 1
-        await cluster.start()
-        security = cluster.nodes[1].services.api.security
-        await security.create_user(pb.CreateUserRequest(name="ada"), RequestContext())
-        await security.create_token(pb.CreateTokenRequest(user="ada"), RequestContext())
-        request = pb.CreateTokenRequest(user="ada", access_key=True)
-        with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
-            await security.create_token(request, RequestContext())
-        await old.stop()
-        old.machine_version_max = current
-        old.start()
-        catalog = old.broker.controller.catalog
-        await cluster.until(lambda: catalog.counters.machine_version == current, "the upgrade")
-        key = await security.create_token(request, RequestContext())
-        await cluster.until(lambda: key.token.token_id in catalog.tokens, "the key")
-        assert catalog.tokens[key.token.token_id].signing_secret == key.secret
-        await cluster.close()
-
-    run_simulation(main, seed=1, until_s=600)

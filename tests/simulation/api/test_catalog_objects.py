@@ -7,9 +7,8 @@ from functools import partial
 import pytest
 import zstandard
 
-from cluster import features
 from node.api.queues.calls import QueueSpec
-from node.api.records import WireProtocol, encode_batch, payload_of, protocol_data
+from node.api.records import WireProtocol, payload_of, protocol_data
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.produce_request import ReceivedProduce
 from node.store.metadata.objects.commands import PutObject
@@ -181,41 +180,15 @@ async def test_protocol_data_survives_splitting_compression_dead_letters_and_red
 
 
 @pytest.mark.longer
-def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
+def test_the_endpoints_of_a_node_follow_its_restarts():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.PROTOCOLS - 1
         cluster.service_options = replace(
             cluster.service_options, protocol_endpoints={"sqs": "a:1"}
         )
 
     async def scenario(cluster):
-        api = api_of(cluster)
-        await api.admin.create_topic(admin.CreateTopicRequest(name="old"), ANYONE)
-        config = {"kind": "SUBSCRIPTION_KIND_QUEUE"}
-        request = admin.CreateSubscriptionRequest(topic="old", name="queue", config=config)
-        await api.admin.create_subscription(request, ANYONE)
-
-        def calls():
-            produce = ReceivedProduce(wire.ProduceRequest(topic="old"), encode_batch([TAGGED]))
-            yield api.publish(produce, ANYONE)
-            yield api.publisher.publish("old", [TAGGED], ANYONE)
-            yield api.queues.find("old", ANYONE)
-            yield api.queues.list(ANYONE)
-            yield api.queues.declare("new", QueueSpec(), ANYONE)
-            yield api.queues.delete("new", ANYONE)
-            yield Objects(cluster).put("a")
-            yield Objects(cluster).get("a")
-
-        for call in calls():
-            with refused("FEATURE_NOT_ENABLED"):
-                await call
-        assert await endpoints(cluster) == {1: {}, 2: {}, 3: {}}
-        cluster.nodes[3].machine_version_max = features.PROTOCOLS
         await restart(cluster, 3, sqs="c:3")
         await asyncio.sleep(5)
-        for call in calls():
-            await call
-        assert list((await stored(api, "old")).values()) == [TAGGED] * 2
         assert await endpoints(cluster) == {1: {"sqs": "a:1"}, 2: {"sqs": "a:1"}, 3: {"sqs": "c:3"}}
         await restart(cluster, 2)
         await restart(cluster, 3, sqs="c:4")

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.api.queues.calls import QueueSpec
 from node.store.metadata.listing import topic_names
 from node.v1 import consume_pb2 as link_pb
@@ -203,22 +202,6 @@ async def test_a_session_without_consumers_is_not_the_single_active_one(cluster)
         await shared.report(0)
         await asyncio.sleep(1)
         assert (second, third) == (numbers(4), [])
-
-
-def test_an_older_node_prevents_typed_declarations_only():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.DECLARED_QUEUES - 1
-
-    async def scenario(cluster):
-        with refused("FEATURE_NOT_ENABLED", "older version"):
-            await declared(cluster)
-        queues = api_of(cluster).queues
-        assert await queues.list(ANYONE) == []
-        await queues.declare("q", QueueSpec(), ANYONE)
-        with refused("FEATURE_NOT_ENABLED", "older version"):
-            await queues.purge_queue(pb.PurgeQueueRequest(name="q"), ANYONE)
-
-    with_api.run(scenario, prepare=prepare)
 
 
 @pytest.mark.longer

@@ -6,6 +6,7 @@ import math
 import pytest
 
 from cluster import features
+from node.delivery.dead_letters.routes import RoutePlan
 from node.messaging.queues.replicated.declarations import QueueSpec
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
@@ -13,6 +14,7 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, receive, stored, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import REJECT, into
+from tests.simulation.old_state import upgrade
 
 
 async def bind(cluster, exchange, *queues, key=""):
@@ -107,9 +109,9 @@ async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(clus
 
 
 @pytest.mark.longer
-def test_letters_in_transit_during_an_upgrade_arrive_once():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1
+def test_letters_in_transit_during_an_upgrade_arrive_once(monkeypatch):
+    # Earlier releases published every letter.
+    monkeypatch.setattr(RoutePlan, "_is_published", lambda plan, _topic: plan.uses_publisher)
 
     async def scenario(cluster):
         early, late = await declared(cluster, "early"), await declared(cluster, "late")
@@ -127,9 +129,8 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
         await asyncio.sleep(2)
         assert cluster.leader(early.group_id).store.machine.dedup.count == 5
         assert cluster.leader(late.group_id).store.machine.next_offset == 0
-        await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
-        cluster.nodes[3].start()
+        monkeypatch.undo()
+        await upgrade(cluster)
         await asyncio.sleep(25)
         await reject(source, 5)
         await asyncio.sleep(2)
@@ -138,7 +139,7 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
         assert [group.record_count for group in summary.groups] == [10]
         assert await early.values() == await late.values() == numbers(10)
 
-    with_api.run(scenario, prepare=prepare)
+    with_api.run(scenario, old_version=features.ROUTED_LETTERS - 1)
 
 
 @with_api(nodes=1)

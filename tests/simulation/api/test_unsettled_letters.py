@@ -18,6 +18,7 @@ from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import bind, create, grow, hold, keyed, reject
 from tests.simulation.consume.test_redriving import FAILED, SUCCEEDED, begin, ended, redrive
+from tests.simulation.old_state import upgrade
 
 
 async def summary(cluster):
@@ -61,15 +62,10 @@ def with_death(queue, value):
 
 @pytest.mark.longer
 def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1
-
     async def scenario(cluster):
         dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
         await dead.publish(with_death("q", b"old"), with_death("gone", b"old"))
-        await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
-        cluster.nodes[3].start()
+        await upgrade(cluster)
         await asyncio.sleep(15)
         await dead.publish(with_death("q", b"forged"))
         listed = await summary(cluster)
@@ -83,7 +79,7 @@ def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not(
         assert "default/gone" in done.error.message
         assert await source.drain() == [Record(subject="q", value=b"old")]
 
-    with_api.run(scenario, prepare=prepare)
+    with_api.run(scenario, old_version=features.ROUTED_LETTERS - 1)
 
 
 @pytest.mark.longer

@@ -7,9 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from cluster import features
-from node.cli.backup import cut, manifest
-from node.cli.backup.errors import BackupFailed
+from node.cli.backup import cut
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
@@ -80,20 +78,6 @@ async def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy(scene):
     assert times[-1] - began_at > 15
     assert max(later - earlier for earlier, later in pairwise(times)) < 5
     await assert_all_jobs_are_restored(scene)
-
-
-@pytest.mark.longer
-def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
-    async def scenario(scene):
-        async with retry_cycle(scene.client):
-            with pytest.raises(BackupFailed, match=r"default/retry, default/work kept.*upgraded"):
-                await scene.create(slow_calls)
-        assert manifest.backup_ids(scene.store) == []
-        await scene.create()
-        await assert_all_jobs_are_restored(scene)
-
-    monkeypatch.setattr(cut, "_ROUNDS_MAX", 3)
-    with_backups.run(scenario, machine_version=features.ROUTED_LETTERS - 1)
 
 
 @pytest.mark.longer

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.base.rpc.backup_methods import INSPECT_PARTITION
 from node.cli.backup.calls import PartitionId
 from node.v1 import backup_pb2 as pb
@@ -38,9 +37,6 @@ async def transient_alternate(routing):
 
 
 ROUTES = pytest.mark.parametrize("declare", [direct, chain_of_delays, transient_alternate])
-VERSIONS = pytest.mark.parametrize(
-    "version", [features.ROUTED_LETTERS - 1, features.ROUTED_LETTERS]
-)
 
 
 async def reject_all(client):
@@ -49,8 +45,7 @@ async def reject_all(client):
 
 @pytest.mark.longer
 @ROUTES
-@VERSIONS
-def test_letters_that_move_between_two_captures_are_restored(declare, version):
+def test_letters_that_move_between_two_captures_are_restored(declare):
     async def scenario(scene):
         await scene.client.routing.declare_queue("failed")
         await declare(scene.client.routing)
@@ -60,7 +55,7 @@ def test_letters_that_move_between_two_captures_are_restored(declare, version):
             assert await drain(client, "jobs") == []
             assert await drain(client, "failed") == JOBS
 
-    with_backups.run(scenario, machine_version=version)
+    with_backups.run(scenario)
 
 
 async def after_receiver(scene, action):

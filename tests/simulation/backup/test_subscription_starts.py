@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from tests.simulation.backup.harness import drain, with_backups
+from tests.simulation.old_state import upgrade
 
 
 async def declare(client):
@@ -35,16 +35,17 @@ async def redriven(client):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("version", [9, features.MACHINE_VERSION])
+@pytest.mark.parametrize("version", [9, None])
 def test_a_restored_subscription_settles_only_what_it_has_received(version):
     async def scenario(scene):
         await declare(scene.client)
         await settle_only_the_second_letter(scene.client)
         await scene.create()
+        await upgrade(scene.cluster)
         async with scene.restored() as restored:
             assert await redriven(restored) == [b"never received"]
 
-    with_backups.run(scenario, machine_version=version)
+    with_backups.run(scenario, old_version=version)
 
 
 @pytest.mark.longer

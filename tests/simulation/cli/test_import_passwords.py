@@ -5,7 +5,6 @@ from base64 import b64encode
 
 import pytest
 
-from cluster import features
 from node.api.auth import imported_hashes
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.logins import hashed_fixture  # noqa: F401
@@ -41,22 +40,13 @@ async def with_imported_hash(client):
 
 
 @pytest.mark.usefixtures("hashed")
-def test_hashes_are_imported_once_all_nodes_are_upgraded_and_are_restored(capsys):
+def test_hashes_are_imported_and_restored(capsys):
     async def main(random):
         cluster = SimCluster(random, nodes=3)
-        old = cluster.nodes[3]
-        current, old.machine_version_max = old.machine_version_max, features.IMPORTED_PASSWORDS - 1
         await cluster.start()
         async with await ClusterBackend(cluster).connect() as client:
             assert await imported(client, capsys, DEFINITIONS) == ({"created": 8}, {})
-            assert await with_imported_hash(client) == set()
-            await old.stop()
-            old.machine_version_max = current
-            old.start()
-            catalog = old.broker.controller.catalog
-            await cluster.until(lambda: catalog.counters.machine_version == current, "the upgrade")
-            totals, _ = await imported(client, capsys, DEFINITIONS)
-            assert totals == {"updated": 5, "unchanged": 3}
+            catalog = cluster.brokers()[0].catalog
             assert await imported(client, capsys, DEFINITIONS) == ({"unchanged": 8}, {})
             names = {one["name"] for one in WITH_PASSWORD}
             for name in names:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from types import SimpleNamespace
 
 import pytest
 
-from cluster import features
 from node.cli.framework.output import Output
 from node.cli.resources.imports import print_report
 from node.messaging.policies import service
@@ -18,7 +16,6 @@ from node.protocols.rabbitmq_import.definitions import DefinitionsFile
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
 from node.store.metadata.topics.model import TOPICS_MAX
-from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import queues_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import with_amqp
@@ -142,7 +139,7 @@ async def test_a_policy_deletes_existing_messages_only_with_consent(cluster, *, 
         assert (await effective(cluster, queue="jobs"))["length_max"][0] == 1
 
 
-@pytest.mark.parametrize("blocker", ["version", "limit", "pattern"])
+@pytest.mark.parametrize("blocker", ["limit", "pattern"])
 def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
     capsys, monkeypatch, blocker
 ):
@@ -168,9 +165,7 @@ def test_policies_that_cannot_be_stored_apply_to_the_queues_of_the_file(
         ],
         "parameters": [{"component": "operator_policy", "name": "cap", "value": cap}],
     }
-    if blocker == "version":
-        monkeypatch.setattr(service, "features", SimpleNamespace(POLICIES=features.POLICIES + 50))
-    elif blocker == "limit":
+    if blocker == "limit":
         monkeypatch.setattr(service, "NAMESPACE_POLICIES_MAX", 0)
 
     async def scenario(cluster):
@@ -202,18 +197,3 @@ async def test_a_dry_run_finds_conflicts_and_takes_more_queues_than_can_be_dedic
         totals, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
         assert problems == {"0": "It exists with a different length_max (1, not none)."}
         assert totals["created"] == TOPICS_MAX
-
-
-@pytest.mark.longer
-@with_amqp(nodes=1, machine_version=features.STORED_DECLARATIONS - 1)
-async def test_during_an_upgrade_only_a_dotted_prefix_prevents_an_import(cluster, *, capsys):
-    async with await ClusterBackend(cluster).connect() as client:
-        document = definitions() | {"vhosts": [{"name": "/", "description": "Ours"}]}
-        assert await imported(client, capsys, document) == ({"created": 13}, {})
-        rights = await client.security.list_acls()
-        document["queues"].append({"name": "new"})
-        document["permissions"] = [{"user": "ada", "write": r"^mail\."}]
-        with pytest.raises(FeatureNotEnabled):
-            await imported(client, capsys, document)
-        assert await client.security.list_acls() == rights
-        assert await client.routing.list_queues(names=["new"]) == []

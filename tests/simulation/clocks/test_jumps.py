@@ -6,6 +6,7 @@ import pytest
 
 from cluster import features
 from node.cli.nodes.cluster import problems_of, warnings_of
+from node.store.replica.time_corrector import TimeCorrector
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.clocks.harness import (
@@ -22,6 +23,7 @@ from tests.simulation.clocks.harness import (
     time_error_ms,
     with_clocks,
 )
+from tests.simulation.old_state import upgrade
 
 ONE_OR_THREE = pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.longer)])
 
@@ -137,8 +139,11 @@ async def test_one_node_that_restarts_with_a_wrong_clock_is_outvoted(cluster, *,
 
 @pytest.mark.longer
 @ONE_OR_THREE
-@with_clocks(ahead_ms=DAY_MS, machine_version=features.TIME_CORRECTION - 1)
-async def test_times_that_an_older_version_stored_in_the_future_are_corrected(cluster, *, nodes):
+@with_clocks(ahead_ms=DAY_MS, old_version=features.TIME_CORRECTION - 1)
+async def test_times_that_an_older_version_stored_in_the_future_are_corrected(
+    cluster, *, nodes, monkeypatch
+):
+    monkeypatch.setattr(TimeCorrector, "_correct", lambda *_: False)
     queue, dead = await declared(cluster), await declared(cluster, "dead")
     delays = await declared(cluster, "delays", message_ttl_ms=12_000, **into("dead"))
     await queue.publish(b"retried")
@@ -147,9 +152,9 @@ async def test_times_that_an_older_version_stored_in_the_future_are_corrected(cl
     await delays.publish(b"expired")
     await restart(cluster, move_ms=-DAY_MS)
     assert time_error_ms(queue) > DAY_MS - 10_000
-    for node in cluster.nodes.values():
-        node.machine_version_max = features.MACHINE_VERSION
-    await restart(cluster)
+    monkeypatch.undo()
+    await upgrade(cluster)
+    await asyncio.sleep(1)
     await cluster.until(lambda: time_error_ms(queue) < 100, "correction", within_s=5)
     await assert_delay_works(queue)
     assert (await queue.values(), await dead.values()) == ([], [])

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import declared
@@ -72,17 +71,6 @@ async def test_regular_polls_of_an_expiring_queue_write_nothing(cluster):
         await asyncio.sleep(5)
         await queue.get()
     assert store_of(queue).machine.applied_index == index
-
-
-@with_clocks(machine_version=features.QUEUE_IDLE_MARKS - 1)
-async def test_an_older_cluster_expires_queues_without_marks(cluster):
-    queue = await declared(cluster, idle_expiry_ms=5_000)
-    await asyncio.sleep(3)
-    index = store_of(queue).machine.applied_index
-    await queue.get()
-    await asyncio.sleep(4)
-    assert store_of(queue).machine.applied_index == index
-    await cluster.until(lambda: not exists(queue), "expiry", within_s=2)
 
 
 @pytest.mark.longer

@@ -110,15 +110,11 @@ async def test_filters_and_pages_span_the_nodes_and_missing_nodes_are_named(clus
     assert await places(namespace="other") == await places(address="10.0.0.1:2") == []
     (last,) = await listed(cluster, user="user5")
 
-    del cluster.nodes[1].broker.cluster.calls._served["connections.page"]
     await cluster.nodes[3].crash()
     request = pb.ListConnectionsRequest(filter={"protocol": "amqp"})
     page = await ask(cluster, 2, methods.LIST_CONNECTIONS, request)
-    assert [(one.node_id, one.is_older) for one in page.unlisted_nodes] == [
-        (1, True),
-        (3, False),
-    ]
-    assert [one.user for one in page.connections] == ["user2", "user3"]
+    assert [one.node_id for one in page.unlisted_nodes] == [3]
+    assert [one.user for one in page.connections] == ["user0", "user1", "user2", "user3"]
     close = pb.CloseConnectionRequest(connection_id=last.connection_id)
     assert (
         "has not answered" in (await refused(cluster, 2, methods.CLOSE_CONNECTION, close)).message

@@ -4,11 +4,9 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from cluster.controller.leader_reach import LeaderReach
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.log.maintenance import LeaderMaintenance
-from node.partition import commands
 from node.store.metadata import instances
 from node.store.metadata.topics import apply
 from tests.simulation.api.adapters import with_api
@@ -125,16 +123,9 @@ async def test_abandoned_redis_groups_add_no_work_to_each_xadd(cluster):
     assert not (await calls_during(5))["Dispatcher.tick"]
 
 
-@pytest.mark.parametrize(
-    ("version", "limit"), [(features.MANY_QUEUES - 1, 2), (features.MANY_QUEUES, 4)]
-)
-def test_the_limit_on_the_groups_of_a_stream_follows_the_version(monkeypatch, version, limit):
-    monkeypatch.setattr(apply, "SUBSCRIPTIONS_PER_TOPIC_MAX", 2)
-    monkeypatch.setattr(commands, "OLD_QUEUES_MAX", 2)
-    monkeypatch.setattr(apply, "QUEUES_PER_TOPIC_MAX", 4)
-
-    def prepare(cluster):
-        cluster.nodes[1].machine_version_max = version
+def test_the_groups_of_a_stream_are_limited(monkeypatch):
+    limit = 4
+    monkeypatch.setattr(apply, "QUEUES_PER_TOPIC_MAX", limit)
 
     async def scenario(cluster):
         client = cluster.connect()
@@ -146,4 +137,4 @@ def test_the_limit_on_the_groups_of_a_stream_follows_the_version(monkeypatch, ve
         await client.call("XADD", "s", "*", "f", "v")
         assert await client.call("XREADGROUP", "GROUP", f"pod-{number}", "c", "STREAMS", "s", ">")
 
-    with_redis.run(scenario, nodes=1, prepare=prepare)
+    with_redis.run(scenario, nodes=1)

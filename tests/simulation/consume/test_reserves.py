@@ -7,7 +7,6 @@ from collections import Counter
 
 import pytest
 
-from cluster import features
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from quorumq.fetching import Responses
 from quorumq.v1 import messaging_pb2 as pb
@@ -15,7 +14,6 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
-from tests.simulation.harness import simulated
 from tests.simulation.reading_harness import (
     batch_of,
     group_of,
@@ -155,17 +153,6 @@ async def test_the_window_and_the_order_hold_across_a_fault(cluster: SimCluster,
         await cluster.until(lambda: queue_of(cluster).settled.floor == 300, "all are settled")
     assert first.offsets()[:-1] + second.offsets() == list(range(300))
     assert {one.ranges[0].delivery_count for one in second.received} == {1}
-
-
-@pytest.mark.longer
-@simulated(nodes=3, machine_version={3: features.LEASE_RESERVES - 1})
-async def test_nothing_is_reserved_while_a_node_could_not_inherit_it(cluster):
-    await cluster.create_topic("default/t", partitions=1)
-    await fill(cluster, 100)
-    async with Worker(cluster, 1) as worker:
-        for _ in range(80):
-            await worker.work(1)
-            assert queue_of(cluster).leased_records <= 1
 
 
 @pytest.mark.longer

@@ -6,13 +6,10 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
-from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.admin_harness import ask, refused
-from tests.simulation.api.adapters import with_api
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consume.test_transaction_inputs import ABORT, Steps
@@ -178,32 +175,6 @@ async def test_bad_selectors_and_settings_are_refused(cluster: SimCluster) -> No
         assert error.reason == "BAD_CONFIG"
     alter = admin.AlterSubscriptionRequest(topic="t", name="q", config={"message_groups": True})
     assert "fixed" in str(await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, alter))
-
-
-def test_nothing_is_accepted_that_an_older_node_would_ignore() -> None:
-    def prepare(cluster: SimCluster) -> None:
-        cluster.nodes[1].machine_version_max = features.SELECTORS - 1
-
-    async def scenario(cluster: SimCluster) -> None:
-        await cluster.create_topic("default/t", partitions=1, replication_factor=1)
-        await create_queue(cluster)
-        requests = [
-            (methods.PULL, pull_request(selector=RED)),
-            (
-                methods.BROWSE_RECORDS,
-                admin.BrowseRecordsRequest(topic="t", subscription="q", selector=RED),
-            ),
-        ]
-        for config in ({"selector": RED}, {"message_groups": True}):
-            create = admin.CreateSubscriptionRequest(
-                topic="t", name="new", config={"kind": QUEUE, **config}
-            )
-            requests.append((methods.CREATE_SUBSCRIPTION, create))
-            requests.append((methods.DECLARE_QUEUE, DeclareQueueRequest(name="n", config=config)))
-        for method, request in requests:
-            assert (await refused(cluster, 1, method, request)).reason == "FEATURE_NOT_ENABLED"
-
-    with_api.run(scenario, nodes=1, prepare=prepare)
 
 
 async def owner_and_other(*consumers: SimConsumer) -> tuple[SimConsumer, SimConsumer]:

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.cli.nodes import recovery
 from node.store.metadata.topics.model import TRANSACTIONS_TOPIC
@@ -28,29 +27,16 @@ from tests.simulation.replication.test_claims import grow
 
 
 @pytest.mark.longer
-def test_transactions_are_refused_until_the_last_node_is_upgraded():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.TRANSACTIONS - 1
-
-    async def scenario(cluster):
-        client, old = Client(cluster), cluster.nodes[3]
-        await client.topics("a", "b")
-        batches = records("a", b"1"), records("b", b"1")
-        assert not client.api.transactions.is_available
-        for call in client.open(), client.run(*batches, end=COMMIT):
-            with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
-                await call
-        assert not (await client.listing()).transactions
-        assert internal_topic(cluster) is None
-        await old.stop()
-        old.machine_version_max = features.TRANSACTIONS
-        old.start()
-        await cluster.until(lambda: client.api.transactions.is_available, "the upgrade")
-        both = [Client(cluster, n).run(*batches, session=str(n), end=COMMIT) for n in (1, 2)]
-        assert await asyncio.gather(*both) == [COMMITTED] * 2
-        assert await Client(cluster, 3).values("b") == [b"1"] * 2
-
-    with_api.run(scenario, prepare=prepare)
+@with_api
+async def test_two_nodes_create_the_coordinators_at_once(cluster):
+    client = Client(cluster)
+    await client.topics("a", "b")
+    batches = records("a", b"1"), records("b", b"1")
+    assert not (await client.listing()).transactions
+    assert internal_topic(cluster) is None
+    both = [Client(cluster, n).run(*batches, session=str(n), end=COMMIT) for n in (1, 2)]
+    assert await asyncio.gather(*both) == [COMMITTED] * 2
+    assert await Client(cluster, 3).values("b") == [b"1"] * 2
 
 
 @with_api(nodes=1)

@@ -3,12 +3,10 @@
 import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import pytest
 
 import quorumq
-from cluster import features
 from node.base.records.deaths import DEATHS_HEADER
 from node.cli.nodes.cluster import dead_letter_warnings
 from node.protocols.activemq.destinations.destination import parse_destination
@@ -155,21 +153,16 @@ async def test_policies_leave_a_holding_queue_out(cluster):
     assert "default/not_delayed" not in cluster.topic_names()
 
 
-@pytest.mark.parametrize("obstacle", ["version", "name"])
-def test_a_topic_without_a_holding_queue_uses_a_schedule(obstacle):
-    async def scenario(cluster):
-        jms = cluster.jms()
-        consumer = await jms.subscribe("topic://t")
-        await jms.send("t__delayed" if obstacle == "name" else "other", "own")
-        await jms.send("topic://t", "later", properties=SOON)
-        assert stored_count(cluster) == 1
-        assert await consumer.bodies(1) == ["later"]
-        await jms.client.delete_destination(parse_destination("topic://t"))
-        assert ("default/t__delayed" in cluster.topic_names()) == (obstacle == "name")
-
-    version = features.MACHINE_VERSION + (obstacle == "version")
-    with patch.object(features, "DELAYED_TOPICS", version):
-        with_destinations.run(scenario)
+@with_destinations
+async def test_a_topic_without_a_holding_queue_uses_a_schedule(cluster):
+    jms = cluster.jms()
+    consumer = await jms.subscribe("topic://t")
+    await jms.send("t__delayed", "own")
+    await jms.send("topic://t", "later", properties=SOON)
+    assert stored_count(cluster) == 1
+    assert await consumer.bodies(1) == ["later"]
+    await jms.client.delete_destination(parse_destination("topic://t"))
+    assert "default/t__delayed" in cluster.topic_names()
 
 
 def test_the_rights_on_a_holding_queue_are_those_on_its_topic():

@@ -6,7 +6,6 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster import features
 from node.api.context import RequestContext
 from node.api.transactions.calls import TransactionApi
 from node.base.rpc.errors import RequestRefused
@@ -190,15 +189,3 @@ def test_a_node_that_is_cut_off_at_any_point_commits_all_or_nothing(seed):
 
     with patch.object(rounds, "PENDING_MS_MAX", 10_000):
         with_destinations.run(scenario, seed=seed, nodes=3)
-
-
-@pytest.mark.longer
-def test_older_nodes_get_no_pending_schedule():
-    async def scenario(cluster):
-        jms = await prepared(cluster)
-        with fails(Problem.ROLLED_BACK, "version"):
-            await jms.client.commit(1)
-        assert stored_count(cluster) == 0
-
-    with patch.object(features, "PENDING_SCHEDULES", features.MACHINE_VERSION + 1):
-        with_destinations.run(scenario)

@@ -17,7 +17,9 @@ from node.api.topics.groups import (
     GroupSync,
     MemberClaim,
 )
+from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
+from node.store.metadata.coordinator_placement import CoordinatorPlacement
 from node.store.metadata.topics.names import escape
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
@@ -188,3 +190,12 @@ class SimulatedMember:
     async def listed(self):
         apis = [node.services.api.groups for node in self.cluster.nodes.values() if node.is_up]
         return sorted([one.name for api in apis for one in await api.list_groups(self.context())])
+
+
+def refuse_placement(monkeypatch):
+    """Leaves all groups with the controller, where releases before 0.4.0 kept them."""
+
+    async def create(*_):
+        raise RequestRefused("QUOTA", "the cluster has no room for more partitions")
+
+    monkeypatch.setattr(CoordinatorPlacement, "create", create)

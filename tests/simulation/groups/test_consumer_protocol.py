@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 from kafka.protocol.admin import CreatePartitionsRequest, DeleteTopicsRequest
 
-from cluster import features
 from node.api.topics.groups import ConsumerGroupMachine, GroupHeartbeat, OwnedPartitions
 from node.protocols.kafka.names import kafka_name
 from tests.simulation.api.adapters import api_of
@@ -19,8 +18,7 @@ from tests.simulation.groups.wire_members import (
     EpochConsumer,
     settle,
 )
-from tests.simulation.harness import simulated
-from tests.simulation.kafka.harness import KafkaCluster, with_kafka
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.mirrors.test_read_only import with_clients
 
 
@@ -166,17 +164,6 @@ async def test_a_member_that_joins_a_group_of_100_stops_only_what_moves(cluster,
         stopped = [had - member.assigned for had, member in zip(before, members, strict=True)]
         assert sum(map(len, stopped)) == 2
     assert new.owned == set().union(*stopped)
-
-
-@pytest.mark.longer
-@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.GROUP_COORDINATORS - 1})
-async def test_a_cluster_of_an_older_version_refuses_the_protocol(cluster):
-    await cluster.connect().create_topic("orders")
-    member, first = EpochConsumer(cluster, "a"), ("orders", 0)
-    assert await member.beat() == "UNSUPPORTED_VERSION"
-    assert "upgraded" in member.response.error_message
-    assert await member.commit({first: 1}, epoch=-1, leader_epoch=3) == "NONE"
-    assert (await member.committed([first]))[first].committed_leader_epoch == -1
 
 
 @pytest.mark.longer

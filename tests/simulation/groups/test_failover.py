@@ -17,6 +17,7 @@ from tests.simulation.groups.harness import (
     coordinator_of,
     fails,
     filled_topic,
+    refuse_placement,
 )
 
 
@@ -117,8 +118,13 @@ async def test_commits_work_after_the_epoch_went_back(cluster):
 
 
 @pytest.mark.longer
-@with_api(prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 20))
-async def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_port(cluster):
+@with_api
+async def test_a_controller_that_must_coordinate_moves_to_a_node_with_a_kafka_port(
+    cluster, *, monkeypatch
+):
+    refuse_placement(monkeypatch)
+    await filled_topic(cluster)
+    await SimulatedMember(cluster).enter()
     node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
     await node.stop()
     cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
@@ -126,17 +132,6 @@ async def test_the_controller_of_an_old_cluster_moves_to_a_node_with_a_kafka_por
     await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
     await asyncio.sleep(10)
     assert coordinator_of(cluster) == node.node_id
-
-
-@pytest.mark.longer
-@with_api(prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
-async def test_groups_wait_until_every_node_is_upgraded(cluster):
-    with fails("COORDINATOR_NOT_AVAILABLE"):
-        await coordinator_for(cluster)
-    member = SimulatedMember(cluster)
-    member.node_id = coordinator_of(cluster)  # It would otherwise ask for the coordinator.
-    with fails("NOT_COORDINATOR"):
-        await member.join()
 
 
 @pytest.mark.longer

@@ -4,12 +4,11 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.api.topics.groups import GroupJoin, GroupState, GroupSync, MemberClaim
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_each
-from node.delivery.kafka_groups import terms
+from node.delivery.kafka_groups import coordinator, terms
 from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.stores import GroupRowStore
 from node.server.observability.replica_metrics import replica_metrics
@@ -28,6 +27,7 @@ from tests.simulation.groups.harness import (
     fails,
     filled_topic,
     persistently,
+    refuse_placement,
     shard_of,
 )
 
@@ -101,18 +101,6 @@ def stop_after(monkeypatch, owner, name):
     return has_run
 
 
-async def upgrade(cluster, node_id):
-    node = cluster.nodes[node_id]
-    await node.stop()
-    node.machine_version_max = features.MACHINE_VERSION
-    node.start()
-
-
-def old_node(node_id):
-    version = features.GROUP_COORDINATORS - 1
-    return lambda cluster: setattr(cluster.nodes[node_id], "machine_version_max", version)
-
-
 STEPS = {
     "creation": (CoordinatorPlacement, "create"),
     "term": (GroupRowStore, "begin"),
@@ -131,14 +119,18 @@ STEPS = {
 )
 def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch, nodes, step):
     async def scenario(cluster):
+        refuse_placement(monkeypatch)
+        monkeypatch.setattr(coordinator, "_CREATE_AGAIN_S", 0)
         await filled_topic(cluster)
         members = [SimulatedMember(cluster), SimulatedMember(cluster, instance="two")]
         await asyncio.gather(*(member.enter() for member in members))
         await members[0].commit(3)
         before = await members[0].describe()
         assert (len(entry_of(cluster).members), shard_of(cluster)) == (2, CONTROLLER_GROUP_ID)
+        monkeypatch.undo()
         has_run = step and stop_after(monkeypatch, *STEPS[step])
-        await upgrade(cluster, nodes)
+        await cluster.nodes[nodes].stop()
+        cluster.nodes[nodes].start()
         if has_run:
             await has_run.wait()
             for node in cluster.nodes.values():
@@ -156,7 +148,7 @@ def test_a_group_is_carried_over_without_a_rebalance_despite_a_crash(monkeypatch
         await members[0].commit(4)
         assert await members[0].committed() == {(TOPIC, 0): 4}
 
-    with_api.run(scenario, nodes=nodes, prepare=old_node(nodes))
+    with_api.run(scenario, nodes=nodes)
 
 
 @with_api(nodes=1)

@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from cluster import features
 from node.base.rpc.fan_out import ask_each
 from node.delivery.kafka_groups import coordinator, offsets
 from node.store.metadata.objects import group_summary
@@ -14,7 +13,6 @@ from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.topics import apply, subscription_settings
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
-from tests.simulation.api.secured import refused
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, coordinator_of, filled_topic
 from tests.tiers import tiered
 
@@ -127,23 +125,3 @@ def test_statistics_leave_out_old_empty_groups_of_a_crowded_topic(monkeypatch):
         assert known == {"billing": 5, "pod-3": 4}
 
     with_api.run(scenario, nodes=1)
-
-
-@pytest.mark.longer
-def test_a_cluster_with_an_older_node_keeps_the_old_limit_and_expiry(monkeypatch, short_expiry):
-    monkeypatch.setattr(apply, "SUBSCRIPTIONS_PER_TOPIC_MAX", 2)
-
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.MANY_GROUPS - 1
-
-    async def scenario(cluster):
-        await filled_topic(cluster, partitions=1)
-        await abandon(cluster, range(2))
-        with refused("QUOTA", "subscriptions_per_topic"):
-            await abandon(cluster, [2])
-        await asyncio.sleep(EXPIRY_S - 5)
-        assert (catalog_of(cluster).subscription_count, catalog_of(cluster).idle_marks) == (2, {})
-        await asyncio.sleep(30)
-        assert await SimulatedMember(cluster).listed() == []
-
-    with_api.run(scenario, prepare=prepare)

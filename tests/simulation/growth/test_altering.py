@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from cluster import features
 from cluster.controller.commands import Done
 from node.store.metadata.topics.commands import AllocateProducerIds, FinishGrowth
 from quorumq.v1 import admin_pb2 as admin
@@ -88,18 +87,6 @@ async def test_nothing_begins_while_a_partition_has_no_leader(cluster):
     with refused("NO_LEADER", "of default/jobs"):
         await grow(cluster, 4)
     assert topic_of(cluster).pending_partitions == 0
-
-
-def test_an_older_node_prevents_growth():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.GROWTH - 1
-
-    async def scenario(cluster):
-        await create(cluster)
-        with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
-            await grow(cluster, 3)
-
-    with_api.run(scenario, prepare=prepare)
 
 
 @pytest.mark.longer

@@ -94,8 +94,7 @@ class KafkaCluster(ProtocolCluster):
             topologies = (node.services.api.admin.topology for node in self.nodes.values())
             return all(n.endpoint for topology in topologies for n in topology.listeners("kafka"))
 
-        if all(node.machine_version_max >= 7 for node in self.nodes.values()):
-            await self.until(is_advertised, "advertised Kafka ports")
+        await self.until(is_advertised, "advertised Kafka ports")
 
     def connect(self, node_id=1, *, client_id="test", host="10.0.0.1", listener="kafka"):
         """The connection to a node that is down is closed from the start."""

@@ -3,21 +3,17 @@
 import asyncio
 
 import pytest
-from kafka.protocol.admin import CreateTopicsRequest
 
 from node.api.records import encode_batch
-from node.protocols.kafka.errors import KafkaCode
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.kafka.parity.batches import records_in
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.backup.harness import BackupScene
-from tests.simulation.harness import simulated
 from tests.simulation.kafka.admin import DELETE, SET, alter
 from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce
 from tests.simulation.kafka.test_fetch import offset_at
-from tests.simulation.kafka.test_topic_admin import new
 from tests.simulation.mirrors.harness import two_sites
 
 TYPE, APPEND_TIME = "message.timestamp.type", "LogAppendTime"
@@ -97,10 +93,3 @@ async def test_a_copy_keeps_the_timestamps_and_the_config(source, target, *, cop
     own_ms = (await stored_at(target.cluster, offset)).append_time_ms
     assert await times_from(new, 0) == [*copied, (1, own_ms)]
     assert await offset_at(new, 1_001) == (1, copied[1][1])
-
-
-@simulated(kind=KafkaCluster, nodes=1, machine_version={1: 20})
-async def test_the_config_is_refused_while_a_node_would_ignore_it(cluster):
-    request = CreateTopicsRequest(topics=[new(TOPIC, configs=[(TYPE, APPEND_TIME)])])
-    (refused,) = (await cluster.connect().call(request, 7)).topics
-    assert refused.error_code == KafkaCode.UNSUPPORTED_VERSION

@@ -8,7 +8,6 @@ import pytest
 from kafka.protocol import admin as wire
 from kafka.protocol.metadata import MetadataRequest
 
-from cluster import features
 from node.api.auth.credentials import Origin, Password
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
@@ -32,7 +31,6 @@ from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import caller, refused, root
 from tests.simulation.groups.harness import SimulatedMember
 from tests.simulation.harness import ROOT_TOKEN
-from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.test_logins import PASSWORD, denials, plain, scram, with_kafka_logins
 
 SHA_256, SHA_512 = 1, 2
@@ -398,22 +396,3 @@ def test_the_quotas_of_users_are_the_byte_rates_of_principals():
         assert (one.quota.principal, one.quota.produce_bytes_per_s) == ("ada", 1_000)
 
     with_kafka_logins.run(scenario)
-
-
-@pytest.mark.longer
-def test_a_cluster_with_an_older_node_refuses_what_that_node_would_misread(monkeypatch):
-    async def scenario(cluster):
-        client = cluster.connect()
-        assert await create(client, binding("WRITE TOPIC t")) == [0]
-        for one in (binding("READ TOPIC t"), binding("READ GROUP g")):
-            assert await create(client, one) == [Code.UNSUPPORTED_VERSION]
-        assert await alter(client, upsertion(SHA_256)) == [Code.UNSUPPORTED_VERSION]
-        assert await deleted(client) == {binding("WRITE TOPIC t")}
-
-    def with_older_node(cluster):
-        cluster.nodes[3].machine_version_max = features.KAFKA_SECURITY - 1
-        return start(cluster)
-
-    start = KafkaCluster.start
-    monkeypatch.setattr(KafkaCluster, "start", with_older_node)
-    with_kafka.run(scenario, nodes=3)

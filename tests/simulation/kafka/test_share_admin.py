@@ -5,9 +5,7 @@ import zlib
 
 import pytest
 from kafka.protocol import admin as wire
-from kafka.protocol.metadata import ApiVersionsRequest
 
-from cluster import features
 from node.base.rpc.backup_methods import EXPORT_CATALOG
 from node.base.rpc.errors import RequestRefused
 from node.delivery.kafka_groups.configs import group_settings
@@ -20,7 +18,6 @@ from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.events.harness import events
 from tests.simulation.groups.harness import SimulatedMember
-from tests.simulation.harness import simulated
 from tests.simulation.kafka.harness import KafkaCluster, with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, produce
 from tests.simulation.kafka.share_admin import GROUP, ShareAdmin, code
@@ -207,23 +204,6 @@ async def test_members_keep_their_partitions_when_any_node_fails(cluster):
         assert (await assignments(), group.epochs) == (before, epochs)
         node.start()
         await asyncio.sleep(3)
-
-
-@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.SHARE_GROUPS - 1})
-async def test_share_groups_and_group_configs_are_refused_until_the_upgrade(cluster):
-    async def answers(cluster):
-        group = ShareAdmin(cluster)
-        found = [await group.configure(share_isolation_level=None), await group.reset(0)]
-        request = ApiVersionsRequest(client_software_name="a", client_software_version="1")
-        found.append(await group.beat())
-        return found, len((await cluster.connect().call(request, 4)).finalized_features)
-
-    await filled(cluster)
-    assert await answers(cluster) == (["UNSUPPORTED_VERSION"] * 3, 1)
-    await cluster.nodes[1].crash()
-    cluster.nodes[1].machine_version_max = features.SHARE_GROUPS
-    await cluster.start()
-    assert await answers(cluster) == (["NONE", ["NONE"], [0]], 3)
 
 
 @pytest.mark.longer

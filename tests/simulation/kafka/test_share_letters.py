@@ -4,11 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of
-from tests.simulation.harness import simulated
-from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, produce, values_in
 from tests.simulation.kafka.share_admin import ShareAdmin
 from tests.simulation.kafka.shares import REJECT, ShareMember
@@ -58,23 +55,6 @@ async def test_a_dead_letter_without_its_record_is_not_redriven(cluster):
     ended = (await admin.get_operation(request, ANYONE)).operation
     assert ended.steps_done == 1
     assert "without a copy of its record" in ended.error.message
-
-
-@pytest.mark.longer
-@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.BARE_LETTERS - 1})
-async def test_a_dead_letter_keeps_its_record_until_the_upgrade(cluster):
-    await configured_group(cluster, errors_deadletterqueue_copy_record_enable="false")
-    await reject(cluster, b"old")
-    await cluster.nodes[1].crash()
-    cluster.nodes[1].machine_version_max = features.BARE_LETTERS
-    await cluster.start()
-    catalog = cluster.brokers()[0].catalog
-    await cluster.until(
-        lambda: catalog.counters.machine_version == features.BARE_LETTERS, "upgrade"
-    )
-    await ShareAdmin(cluster).beat()
-    await reject(cluster, b"new")
-    assert await dead_letters(cluster) == [b"old", None]
 
 
 @with_shares

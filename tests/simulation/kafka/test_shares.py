@@ -6,13 +6,11 @@ from uuid import uuid4
 import pytest
 
 import quorumq
-from cluster import features
 from node.delivery.queue.session import fetcher
 from node.protocols.kafka.messages.shares import ShareFetchRequest
 from node.protocols.kafka.shares import sessions
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.harness import simulated
-from tests.simulation.kafka.harness import KafkaCluster, with_kafka
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, placed, produce
 from tests.simulation.kafka.shares import (
     ACCEPT,
@@ -366,12 +364,6 @@ def test_sessions_and_what_they_hold_are_limited(monkeypatch):
         assert await c.counts() == {2: 1}
 
     with_scene.run(scenario)
-
-
-@pytest.mark.longer
-@simulated(kind=KafkaCluster, nodes=1, machine_version={1: features.SHARE_GROUPS - 1})
-async def test_an_older_cluster_refuses_sessions(cluster):
-    assert await ShareMember(cluster, cluster.connect()).fetch() == "UNSUPPORTED_VERSION"
 
 
 @pytest.mark.longer

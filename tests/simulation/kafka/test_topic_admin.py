@@ -6,7 +6,6 @@ import pytest
 from kafka.protocol import admin as wire
 
 import quorumq
-from cluster import features
 from node.api.context import RequestContext
 from node.protocols.kafka.admin.config_types import DEFAULTS
 from node.protocols.kafka.errors import KafkaCode as Code
@@ -14,8 +13,7 @@ from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1 import admin_pb2 as pb
 from tests.integration import backups
 from tests.simulation.kafka.admin import APPEND, DELETE, SET, SUBTRACT, alter, overrides
-from tests.simulation.kafka.harness import KafkaCluster, with_kafka
-from tests.simulation.loop import run_simulation
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.whole.environment import repeatable_process
 
 New = wire.CreateTopicsRequest.CreatableTopic
@@ -248,32 +246,6 @@ def test_configs_are_restored_with_their_topic(tmp_path):
     with repeatable_process(1):
         with_kafka.run(back_up, nodes=1)
         assert with_kafka.run(restore, nodes=1, seed=2) == given
-
-
-@pytest.mark.longer
-def test_configs_are_stored_only_once_every_node_is_upgraded():
-    async def scenario(random):
-        cluster = KafkaCluster(random)
-        old = cluster.nodes[3]
-        old.machine_version_max = features.KAFKA_CONFIGS - 1
-        try:
-            await cluster.start()
-            client, given = cluster.connect(), {"retention.ms": "5000", "segment.ms": "60000"}
-            await client.create_topic("orders", 1, given)
-            assert await overrides(client) == {"retention.ms": "5000"}
-            await old.stop()
-            old.machine_version_max = features.MACHINE_VERSION
-            old.start()
-            catalog = cluster.brokers()[0].catalog
-            await cluster.until(
-                lambda: catalog.counters.machine_version >= features.KAFKA_CONFIGS, "the upgrade"
-            )
-            assert await alter(client, *given.items(), kind=wire.AlterConfigsRequest) == 0
-            assert await overrides(client) == given
-        finally:
-            await cluster.close()
-
-    run_simulation(scenario, seed=1)
 
 
 @pytest.mark.longer

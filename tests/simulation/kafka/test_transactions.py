@@ -7,11 +7,10 @@ from kafka.protocol.admin import transactions as admin
 from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
-from cluster import features
 from node.protocols.kafka.batches.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of, fails
-from tests.simulation.kafka.harness import KafkaCluster, with_kafka
+from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import TOPIC, batch_of, fetch, placed, produce, values_in
 from tests.simulation.kafka.test_fetch import delete_before
 from tests.simulation.kafka.test_record_security import with_kafka_users
@@ -26,7 +25,6 @@ from tests.simulation.kafka.transactions import (
     stable_offset,
     succeed,
 )
-from tests.simulation.loop import run_simulation
 
 both_protocols = pytest.mark.parametrize("is_old", [False, True], ids=["KIP-890", "old"])
 
@@ -308,33 +306,8 @@ async def test_rights_and_quotas_apply(setup, user):
     assert await alice.produce(b"c") == "INVALID_PRODUCER_EPOCH"
 
 
-def test_transactions_are_refused_below_their_machine_version():
-    async def finalized(client):
-        response = await client.call(ApiVersionsRequest(), 4)
-        return {one.name: one.max_version_level for one in response.finalized_features or ()}
-
-    async def old(client):
-        found = await find_coordinator(client, "payments")
-        assert found.error_code == KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        assert "Upgrade all nodes" in found.error_message
-        assert await SimulatedProducer(client).init() == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
-        assert await finalized(client) == {}
-
-    async def new(client):
-        assert (await find_coordinator(client, "payments")).node_id == 1
-        assert await finalized(client) == {"transaction.version": 2}
-
-    async def scenario(random):
-        cluster = KafkaCluster(random, nodes=1)
-        cluster.nodes[1].machine_version_max = features.TRANSACTIONS - 1
-        try:
-            await cluster.start()
-            await old(cluster.connect())
-            await cluster.nodes[1].crash()
-            cluster.nodes[1].machine_version_max = features.TRANSACTIONS
-            await cluster.start()
-            await new(cluster.connect())
-        finally:
-            await cluster.close()
-
-    run_simulation(scenario, seed=1)
+@with_kafka
+async def test_the_features_of_kafka_4_are_announced(cluster):
+    response = await cluster.connect().call(ApiVersionsRequest(), 4)
+    levels = {one.name: one.max_version_level for one in response.finalized_features}
+    assert levels == {"group.version": 1, "share.version": 2, "transaction.version": 2}

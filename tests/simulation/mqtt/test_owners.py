@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.owners import coordinator as coordinator_module
@@ -239,18 +238,6 @@ def test_claims_share_entries_and_idle_ones_write_nothing(owners):
         assert len(owners.rows()) == 2  # the first claim and its lease
 
     owners.run(scenario, nodes=1)
-
-
-@pytest.mark.longer
-def test_an_older_cluster_refuses_claims(owners):
-    def prepare(cluster):
-        cluster.nodes[1].machine_version_max = features.MQTT - 1
-
-    async def scenario(_cluster):
-        with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
-            await owners.connect()
-
-    owners.run(scenario, nodes=1, prepare=prepare)
 
 
 @pytest.mark.longer

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from jepsen.clients import mqtt_packets as p
 from node.delivery.queue.leader.dispatcher import Dispatcher
@@ -12,7 +11,6 @@ from node.messaging.mqtt.sessions import feed, leader, names, receipts
 from node.messaging.transactions.participants import Participants
 from node.partition import mqtt_session
 from node.store.metadata import instances
-from node.store.replica.instance_group import InstanceGroup
 from quorumq import QuorumqError, methods
 from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED, AlterTopicRequest, TopicConfig
 from tests.accounts import terms
@@ -281,28 +279,6 @@ async def test_an_operator_can_purge_move_and_delete_the_queue_of_a_connected_se
     await client.closing()
     assert client.farewell.reason == 0x98
     assert not (await cluster.resume("device")).connack.session_present
-
-
-@with_mqtt
-async def test_a_session_opens_although_the_term_ends_before_its_first_entry_is_applied(
-    cluster, *, monkeypatch
-):
-    # Only an older cluster loads an instance for its first entry.
-    monkeypatch.setattr(features, "PARKED_CREATIONS", features.MACHINE_VERSION + 1)
-    propose, ended = InstanceGroup.propose, []
-
-    def propose_and_end(group, *arguments, **named):
-        proposed = propose(group, *arguments, **named)
-        if not ended:  # The end of a term unloads an instance that has applied nothing.
-            ended.append(asyncio.get_running_loop().call_soon(group.end))
-        return proposed
-
-    monkeypatch.setattr(InstanceGroup, "propose", propose_and_end)
-    client = await subscriber(cluster)
-    await publish(cluster, b"x")
-    assert ended
-    assert not client.connack.session_present
-    assert await client.payloads(1) == [b"x"]
 
 
 def test_a_session_without_a_backlog_needs_no_dispatcher(monkeypatch):

@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from jepsen.clients.mqtt_packets import message
 from node.api.mqtt import client
 from node.base.rpc.errors import RequestRefused
+from node.messaging.mqtt.sessions import service
+from node.messaging.mqtt.sessions.names import session_spec
+from node.messaging.mqtt.sessions.users import UserSessions
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import refused, root
@@ -91,7 +93,8 @@ async def test_a_repeat_completes_a_deletion_also_of_sessions_from_before_the_up
         raise RequestRefused("NO_LEADER", "the partition has no leader")
 
     with monkeypatch.context() as patch:
-        patch.setattr(features, "SESSION_USERS", 1_000)
+        patch.setattr(service, "session_spec", lambda client_id, _owner: session_spec(client_id))
+        patch.setattr(UserSessions, "note_owner", lambda *_: None)
         for user in ("ann", "bob"):
             await site.user(user, f"produce {ALL}")
             await (await site.resume(user, user)).disconnect()

@@ -4,8 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
-from node.base.rpc.errors import RequestRefused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.entries.harness import group_of, leading
 from tests.simulation.harness import simulated
@@ -85,15 +83,6 @@ async def test_a_group_that_was_created_anew_is_found_through_every_node(cluster
         assert (await other("XPENDING s g")).startswith("NOGROUP")
         await first("XGROUP CREATE s g 0")
         assert await other.read("a") == [1]
-
-
-@pytest.mark.longer
-@simulated(machine_version={3: features.REDIS_STREAMS - 1})
-async def test_groups_are_refused_while_a_node_is_older(cluster):
-    await cluster.create_topic("default/s", partitions=1)
-    with pytest.raises(RequestRefused, match="FEATURE_NOT_ENABLED"):
-        await Member(cluster)("XGROUP CREATE s g 0")
-    assert not list(cluster.brokers()[0].controller.catalog.subscriptions())
 
 
 @with_group

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from cluster import features
 from node.partition import producers
 from node.partition.commands import (
     Append,
@@ -36,11 +35,7 @@ async def produce(local, producer_id, *, is_kafka=False):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("version", [features.CROWDED_PRODUCERS - 1, features.CROWDED_PRODUCERS])
-def test_the_producers_that_were_idle_longest_make_room(version):
-    def prepare(cluster):
-        cluster.nodes[1].machine_version_max = version
-
+def test_the_producers_that_were_idle_longest_make_room():
     async def scenario(cluster):
         (group_id,) = (await create(cluster)).group_ids
         local = cluster.leader(group_id)
@@ -57,12 +52,9 @@ def test_the_producers_that_were_idle_longest_make_room(version):
         local = cluster.leader(group_id)
         replies = [await produce(local, producer_id) for producer_id in ids]
         outcomes = [one.duplicate if isinstance(one, Appended) else one.reason for one in replies]
-        if version < features.CROWDED_PRODUCERS:
-            assert outcomes == [*[True] * 5, Reason.QUOTA]
-        else:
-            assert outcomes == [True, *[Reason.PRODUCER_EXPIRED] * 2, True, True, False]
+        assert outcomes == [True, *[Reason.PRODUCER_EXPIRED] * 2, True, True, False]
 
-    with_api.run(scenario, nodes=1, prepare=prepare)
+    with_api.run(scenario, nodes=1)
 
 
 @pytest.mark.longer

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from cluster import features
 from cluster.raft.state import RaftOptions
 from node.base.rpc.produce_request import received_call
 from node.log.produce.send_queue import SENT_AT_ONCE_MAX
@@ -145,12 +144,7 @@ async def with_leader(cluster):
 
 def play_throttled(scenario) -> None:
     """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
-    for machine_version in (features.SHARED_DEDUP - 1, features.SHARED_DEDUP):
-        with_leader.run(
-            scenario,
-            machine_version=machine_version,
-            broker={"raft": RaftOptions(uncommitted_bytes_max=2_500)},
-        )
+    with_leader.run(scenario, broker={"raft": RaftOptions(uncommitted_bytes_max=2_500)})
 
 
 def mixed(*names: str) -> records_pb2.RecordBatch:
@@ -210,8 +204,9 @@ def test_what_is_stored_of_a_request_is_not_stored_again_with_the_rest() -> None
     play_throttled(scenario)
 
 
-def test_many_commands_go_to_the_log_in_slices() -> None:
+def test_many_commands_go_to_the_log_in_slices(monkeypatch) -> None:
     """Other work has its turn between them, and order stays."""
+    monkeypatch.setattr("node.log.produce.batch.COMMAND_RECORDS_MAX", 1)
 
     class Untimed:
         restricted_user = ""
@@ -245,4 +240,4 @@ def test_many_commands_go_to_the_log_in_slices() -> None:
         assert counts == [len(ids), 1]
         assert await stored(cluster, GROUP_ID) == [one.encode() for one in [*ids, "later"]]
 
-    with_leader.run(scenario, machine_version=features.SHARED_DEDUP - 1)
+    with_leader.run(scenario)

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.replica import codec
 from quorumq import methods
@@ -20,8 +19,6 @@ from tests.simulation.produce.test_produce_order import GROUP_ID, leading, with_
 from tests.simulation.produce.test_producing import produce, stored
 from tests.simulation.reading_harness import batch_of, with_topic
 
-VERSIONS = [features.SHARED_DEDUP - 1, features.SHARED_DEDUP]
-
 
 def named(names, **fields):
     """A name is the value and the id of its record. Capital letters have no id."""
@@ -36,8 +33,7 @@ async def results(cluster, records, node_id=1, compressed=False):
 
 @pytest.mark.longer
 @pytest.mark.parametrize("compressed", [False, True])
-@pytest.mark.parametrize("version", VERSIONS)
-def test_repeats_are_skipped_within_one_entry(version, compressed):
+def test_repeats_are_skipped_within_one_entry(compressed):
     async def scenario(cluster):
         await results(cluster, named("ab"))
         await asyncio.sleep(1)
@@ -46,29 +42,28 @@ def test_repeats_are_skipped_within_one_entry(version, compressed):
         answers = await results(cluster, named("cXYadcb"), compressed=compressed)
         assert [offset for offset, _ in answers] == [2, 3, 4, 0, 5, 2, 1]
         assert [n for n, (_, duplicate) in enumerate(answers) if duplicate] == [3, 5, 6]
-        assert group.last_index - before == (1 if version == features.SHARED_DEDUP else 6)
+        assert group.last_index - before == 1
         for node in cluster.nodes.values():
             await node.crash()
             node.start()
         assert await results(cluster, named("de")) == [(5, True), (6, False)]
         assert b"".join(await stored(cluster, GROUP_ID)) == b"abcXYde"
 
-    with_leader.run(scenario, machine_version=version)
+    with_leader.run(scenario)
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(("version", "count"), list(zip(VERSIONS, [1_100, 15_000], strict=True)))
-def test_a_batch_has_no_limit_on_ids(version, count):
+def test_a_batch_has_no_limit_on_ids():
     async def scenario(cluster):
+        count = 15_000
         names = [f"n{number}" for number in range(count)]
         assert await results(cluster, named(names), 2) == [(n, False) for n in range(count)]
-        if version == features.SHARED_DEDUP:
-            rows = cluster.leader(GROUP_ID).store.index.rows(0)
-            assert [row.record_count for row in rows] == [COMMAND_RECORDS_MAX] * 3
-            assert await results(cluster, named(names), 3) == [(n, True) for n in range(count)]
+        rows = cluster.leader(GROUP_ID).store.index.rows(0)
+        assert [row.record_count for row in rows] == [COMMAND_RECORDS_MAX] * 3
+        assert await results(cluster, named(names), 3) == [(n, True) for n in range(count)]
         assert await stored(cluster, GROUP_ID) == [name.encode() for name in names]
 
-    with_leader.run(scenario, machine_version=version)
+    with_leader.run(scenario)
 
 
 @with_topic

@@ -1,6 +1,5 @@
 """A trace reports the sequence number of a record that follows skipped ones in its entry."""
 
-from cluster import features
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.produce.test_produce_order import with_leader
@@ -10,7 +9,7 @@ from tests.simulation.produce.test_shared_entries import named
 from tests.simulation.reading_harness import batch_of
 
 
-@with_leader(machine_version=features.SHARED_DEDUP)
+@with_leader
 async def test_skipped_repeats_keep_their_sequence_numbers(cluster):
     producer = await opened(cluster, 1)
     first = identity(producer.producer_id, producer.epoch, 0)

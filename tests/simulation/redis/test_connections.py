@@ -6,10 +6,8 @@ from random import Random
 
 import pytest
 
-from cluster import features
 from node.protocols.redis import connection
 from node.protocols.redis.server import COMMANDS
-from node.store.metadata.listing import topic_names
 from tests.fuzz.redis import SCRIPTS
 from tests.simulation.redis.harness import ErrorReply, encode_command, with_redis
 
@@ -144,22 +142,6 @@ async def test_large_reads_of_many_clients_take_turns(cluster):
     assert 96 << 20 <= budget.sending.total <= 128 << 20
     assert not any(reader.is_closed for reader in readers)
     assert await client.call("XLEN", "s") == 16
-
-
-@pytest.mark.longer
-def test_streams_are_refused_while_the_cluster_has_older_nodes():
-    def hold_back(cluster):
-        cluster.nodes[3].machine_version_max = features.REDIS_STREAMS - 1
-
-    async def scenario(cluster):
-        client = cluster.connect()
-        assert await client.call("PING") == "PONG"
-        for command in ("XADD s * f v", "XLEN s", "XGROUP CREATE s g $ MKSTREAM", "DEL s"):
-            with pytest.raises(ErrorReply, match=r"^ERR .*version 13"):
-                await client.call(*command.split())
-        assert not list(topic_names(cluster.brokers()[0].catalog))
-
-    with_redis.run(scenario, prepare=hold_back)
 
 
 @pytest.mark.longer

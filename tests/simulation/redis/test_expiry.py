@@ -159,22 +159,6 @@ async def test_a_jump_of_the_clocks_deletes_nothing_during_the_grace_period(clus
     assert await client.pipeline(["TTL", "s"], ["XLEN", "s"]) == [0, 1]
 
 
-def test_the_commands_fail_until_all_nodes_know_them():
-    def before_start(cluster):
-        cluster.nodes[1].machine_version_max = 16
-
-    async def scenario(cluster):
-        client = cluster.connect()
-        reply = await client.multi(["XADD", "s", 1, "f", "v"], ["EXPIRE", "s", 1])
-        assert str(reply).startswith("EXECABORT")
-        await client.call("XADD", "s", 1, "f", "v")
-        with pytest.raises(ErrorReply, match="unsupported command 'EXPIRE'"):
-            await client.call("EXPIRE", "s", 1)
-        assert await client.pipeline(["TTL", "s"], ["PERSIST", "s"]) == [-1, 0]
-
-    with_redis.run(scenario, nodes=1, prepare=before_start)
-
-
 @pytest.mark.longer
 def test_a_reader_of_a_missing_key_sleeps_until_that_key_appears(monkeypatch):
     reads, read = [], StreamEntriesApi.read

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.protocols.redis import transactions
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.redis.harness import ErrorReply, with_redis
@@ -71,11 +70,7 @@ async def test_one_of_several_transactions_acknowledges_an_entry(cluster):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("version", [15, features.MACHINE_VERSION])
-def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output(version):
-    def limit_version(cluster):
-        cluster.nodes[1].machine_version_max = version
-
+def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output():
     async def scenario(cluster):
         worker, other = cluster.connect(), cluster.connect()
         await deliver(worker, 20)
@@ -87,7 +82,7 @@ def test_an_exec_that_loses_an_input_to_another_client_still_stores_its_output(v
             assert (added, count + taken) == (b"%d-0" % job, 2)
         assert await worker.call("XLEN", "out") == 11
 
-    with_redis.run(scenario, nodes=1, prepare=limit_version)
+    with_redis.run(scenario, nodes=1)
 
 
 @pytest.mark.longer

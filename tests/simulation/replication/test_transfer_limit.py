@@ -7,9 +7,7 @@ import contextlib
 
 import pytest
 
-from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
-from cluster.catch_ups import GRANT, REPORT
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.transfers import TransferKind
 from node.partition.commands import Append
@@ -30,15 +28,14 @@ WAYS = {"checkpoint": 10, "replay": 10_000}
 
 
 @Simulation
-def with_transfers(random, *, way="checkpoint", setting=0, old_node=0, **options):
+def with_transfers(random, *, way="checkpoint", setting=0, **options):
     host = {
         "checkpoint_entries_max": WAYS[way],
         "catch_up_chunk_bytes": 2 * BATCH,
         "dead_after_ms": 1_000,
         "transfer_bytes_per_s": setting,
     }
-    versions = {old_node: features.TIERING - 1} if old_node else None
-    return running_cluster(random, host=host, machine_version=versions, **options)
+    return running_cluster(random, host=host, **options)
 
 
 def now():
@@ -301,22 +298,3 @@ async def test_the_limit_is_checked_stored_and_shared_by_workers(cluster):
         await set_limit(cluster, given)
         assert await limits(cluster) == {expected}
     assert cluster.nodes[1].broker.cluster.host.transfers.limit_bytes_per_s == LIMIT
-
-
-@pytest.mark.longer
-@pytest.mark.parametrize("way", tiered(WAYS))
-def test_nothing_is_limited_while_a_node_runs_an_earlier_release(way):
-    async def scenario(cluster):
-        request = pb.SetTransferLimitRequest(bytes_per_s=LIMIT)
-        error = await refused(cluster, 1, methods.SET_TRANSFER_LIMIT, request)
-        assert error.reason == "FEATURE_NOT_ENABLED"
-        (group_id,) = await create(cluster)
-        await fill(cluster, [group_id], 20)
-        cluster.network.faults.bytes_per_ms = 1_000.0
-        await cluster.nodes[3].crash(wipe=True)
-        cluster.nodes[3].start()
-        for method in (REPORT, GRANT):
-            del cluster.nodes[3].broker.cluster.calls._served[method.name]
-        assert await time_until_whole(cluster, [group_id]) < 8.0
-
-    with_transfers.run(scenario, way=way, setting=LIMIT, old_node=3)

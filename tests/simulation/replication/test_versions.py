@@ -20,15 +20,12 @@ from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin_harness import ask, create, refused
 from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.consume.test_consuming_order import store_each
-from tests.simulation.consume.test_dead_letters import dead_letters
-from tests.simulation.consuming_harness import create_queue
 from tests.simulation.harness import simulated
 from tests.simulation.loop import run_simulation
 
 
 @pytest.mark.longer
-@simulated(machine_version={3: features.MACHINE_VERSION_MIN})
+@simulated(machine_version={3: features.SERVED_VERSION_MIN})
 async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
     old = cluster.nodes[3]
     await cluster.create_topic("default/t", partitions=4)
@@ -38,7 +35,7 @@ async def test_the_version_rises_when_the_last_node_is_upgraded(cluster):
         with pytest.raises(RequestRefused, match="node 3 cannot run") as refused:
             await router.ensure_machine_version(local, features.MACHINE_VERSION)
         assert refused.value.reason == "FEATURE_NOT_ENABLED"
-    assert versions(cluster, groups) == {features.MACHINE_VERSION_MIN}
+    assert versions(cluster, groups) == {features.SERVED_VERSION_MIN}
 
     await old.stop()
     old.machine_version_max = features.MACHINE_VERSION
@@ -85,7 +82,7 @@ def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
 async def test_a_node_of_older_software_is_told_to_stop(cluster):
     old = cluster.nodes[3]
     await old.stop()
-    old.machine_version_max = features.MACHINE_VERSION_MIN
+    old.machine_version_max = features.SERVED_VERSION_MIN
     old.start()
     await asyncio.sleep(10.0)
     assert {type(error) for _, error in cluster.failures} == {UnknownMachineVersion}
@@ -93,10 +90,10 @@ async def test_a_node_of_older_software_is_told_to_stop(cluster):
 
     newcomer = cluster.nodes[4] = SimNode(cluster, 4)
     cluster.initial_peers = {**cluster.initial_peers, 4: newcomer.endpoint}
-    newcomer.machine_version_max = features.MACHINE_VERSION_MIN
+    newcomer.machine_version_max = features.SERVED_VERSION_MIN
     newcomer.start()
     assert newcomer.starting is not None
-    with pytest.raises(UnknownMachineVersion, match="node 4 knows 1 to 1"):
+    with pytest.raises(UnknownMachineVersion, match=r"node 4 knows .* to 26"):
         await newcomer.starting
 
 
@@ -114,35 +111,6 @@ async def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does
     await asyncio.sleep(1.0)
     assert {type(error) for _, error in cluster.failures} == {NewerMachineVersion}
     cluster.failures.clear()
-
-
-@pytest.mark.longer
-@simulated(machine_version={3: 2})
-async def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_them(cluster):
-    old = cluster.nodes[3]
-    await create(cluster, 1, "dead")
-    await create(cluster, 1, "t")
-    await create_queue(cluster, dead_letter_topic="dead")
-    config = pb.SubscriptionConfig(dead_letter_expired=True)
-    wanted = pb.AlterSubscriptionRequest(topic="t", name="q", config=config)
-    error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
-    assert error.reason == "FEATURE_NOT_ENABLED"
-
-    await old.stop()
-    old.machine_version_max = features.MACHINE_VERSION
-    old.start()
-    catalog = cluster.brokers()[0].controller.catalog
-    await cluster.until(lambda: catalog.counters.machine_version > 2, "a newer version")
-    await ask(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
-    await store_each(cluster, {"ttl_ms": 1})
-    (group_id,) = await led_groups(cluster)
-    _, local = leading(cluster, group_id)
-    (queue,) = local.store.machine.queues
-    await asyncio.sleep(1.0)
-    assert local.store.machine.machine_version == 2
-    assert (queue.waiting_records, queue.settled.floor) == (1, 0)
-    await cluster.until(lambda: queue.settled.floor == 1, "a record that is settled")
-    assert [letter.value for letter in await dead_letters(cluster)] == [b"0"]
 
 
 @pytest.mark.longer

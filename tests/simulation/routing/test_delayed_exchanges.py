@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.messaging.queues.transient.budget import TransientBudget
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.properties import BasicProperty, join_properties, split_properties
@@ -15,7 +14,6 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import Declared
-from tests.simulation.api.secured import refused
 from tests.simulation.backup.harness import drain, with_backups
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import service_of
@@ -127,20 +125,9 @@ async def test_declarations_need_a_routing_type_and_must_agree(cluster):
 
 
 @pytest.mark.longer
-def test_both_types_wait_for_the_upgrade_and_a_delay_survives_its_leader():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.PLUGIN_EXCHANGES - 1
-
+def test_a_delay_survives_its_leader():
     async def scenario(cluster):
         caller, queue = RoutingCaller(cluster), Declared(cluster, "q")
-        with refused("FEATURE_NOT_ENABLED"):
-            await caller.exchange("later", delayed=True)
-        with refused("FEATURE_NOT_ENABLED"):
-            await caller.exchange("shards", "consistent_hash")
-        await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
-        cluster.nodes[3].start()
-        await asyncio.sleep(15)
         await caller.queues("q")
         await caller.exchange("later", delayed=True)
         await caller.bind("later", "q")
@@ -151,7 +138,7 @@ def test_both_types_wait_for_the_upgrade_and_a_delay_survives_its_leader():
         await asyncio.sleep(11)
         assert await queue.values() == [b"1"]
 
-    with_api.run(scenario, prepare=prepare)
+    with_api.run(scenario)
 
 
 @pytest.mark.longer

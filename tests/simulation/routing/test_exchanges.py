@@ -164,19 +164,6 @@ async def test_listings_come_in_pages(cluster):
     assert [row.binding_count for row in last.exchanges] == [0, 1, 0, 0, 0, 5]
 
 
-def test_nothing_is_routed_while_an_older_node_is_a_member():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = 8
-
-    async def scenario(cluster):
-        caller = RoutingCaller(cluster)
-        for call in (caller.exchange("x"), caller.publish("amq.topic"), caller.bindings()):
-            with refused("FEATURE_NOT_ENABLED"):
-                await call
-
-    with_api.run(scenario, prepare=prepare)
-
-
 @with_api(nodes=1)
 async def test_costly_keys_get_their_own_turn_and_too_many_are_refused(cluster):
     caller, stem = RoutingCaller(cluster), "a." * 120

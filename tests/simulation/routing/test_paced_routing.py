@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from node.base.work import budget
 from node.log.produce import fan_out_window
+from node.log.produce.group_requests import GroupRequests
 from node.messaging.routing import matching, topology
 from node.messaging.routing.router import ExchangeRouter
 from node.protocols.amqp import methods as m
@@ -170,8 +170,9 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
         mixed = [body for copy in copies for body in (copy, b"direct")]
         assert await bodies(cluster, names[-1]) == [b"first", *mixed]
 
-    version = features.MACHINE_VERSION if is_grouped else features.PARKED_APPENDS - 1
-    with_amqp.run(scenario, machine_version=version)
+    if not is_grouped:  # Dedicated queues get a batch each in the same way.
+        monkeypatch.setattr(GroupRequests, "host_of", lambda *_: 0)
+    with_amqp.run(scenario)
 
 
 def test_dead_letters_pass_the_same_window(monkeypatch):

@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster import features
 from node.messaging.schedules import service, timer
 from node.messaging.schedules.occurrences import RECORD_BYTES_MAX
 from node.store.metadata.objects.model import SCHEDULE_KIND
@@ -173,24 +172,3 @@ async def test_a_full_queue_blocks_its_schedule_until_it_has_room(cluster, clien
         await client.settle([one.receipt for one in pulled], "ack")
     assert received == [1, 2, 3, 4, 5, 6]
     await finished(client)
-
-
-@pytest.mark.longer
-def test_schedules_are_refused_until_the_last_node_is_upgraded():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.SCHEDULES - 1
-
-    async def scenario(cluster, client):
-        await client.admin.create_topic("t")
-        assert not api_of(cluster).schedules.is_available
-        with pytest.raises(errors.FeatureNotEnabled):
-            await client.schedules.create_schedule(b"early", topic="t")
-        await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
-        cluster.nodes[3].start()
-        await cluster.until(lambda: api_of(cluster).schedules.is_available, "upgrade")
-        await client.schedules.create_schedule(b"late", topic="t")
-        await finished(client)
-        assert [record.value for record in await read(client, "t")] == [b"late"]
-
-    with_schedules.run(scenario, prepare=prepare, nodes=3)

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from jepsen.clients import mqtt_packets as p
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
@@ -199,28 +198,16 @@ async def test_dead_letters_are_grouped_too(cluster, *, requests):
     assert (counters.grouped_copies, counters.produce_records) == (3, 1)
 
 
-@with_amqp(nodes=1, machine_version=features.PARKED_APPENDS - 1)
-async def test_older_nodes_get_a_batch_for_each_queue(cluster, *, requests):
-    channel = await bound(cluster)
-    await send(channel, "")
-    assert await confirmed(channel, 1) == [True]
-    assert (await contents(cluster), requests.widths) == (["0"] * 4, [])
-
-
-@pytest.mark.parametrize(
-    ("version", "expected"),
-    [(features.PARKED_APPENDS - 1, "123455555"), (features.PARKED_APPENDS, "123333445")],
-)
-def test_groups_are_created_as_the_topics_need_them(monkeypatch, version, expected):
+def test_groups_are_created_as_the_topics_need_them(monkeypatch):
     monkeypatch.setattr(apply, "SHARED_GROUPS", 5)
     monkeypatch.setattr(apply, "TOPICS_PER_GROUP", 2)
 
     async def scenario(cluster):
-        for number, groups in enumerate(expected):
+        for number, groups in enumerate("123333445"):
             await bound(cluster, [f"q{number}"])
             assert cluster.brokers()[0].catalog.shared_groups().partitions == int(groups)
 
-    with_amqp.run(scenario, nodes=1, machine_version=version)
+    with_amqp.run(scenario, nodes=1)
 
 
 @with_stomp

@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster import features
 from node.store.metadata.shared import apply, model
 from quorumq import errors
 from quorumq.v1 import admin_pb2 as pb
@@ -45,18 +44,6 @@ async def test_a_native_queue_is_shared_only_on_request(cluster):
             await client.routing.declare_queue("wide", placement="shared", partitions=2)
         await client.admin.alter_topic("s", placement="dedicated")
         assert not (await client.routing.get_queue("s")).shared
-
-
-def test_shared_placement_is_refused_until_the_last_node_is_upgraded():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.SHARED_GROUPS - 1
-
-    async def scenario(cluster):
-        async with await ClusterBackend(cluster).connect() as client:
-            with pytest.raises(errors.QuorumqError, match="Upgrade all nodes"):
-                await client.admin.create_topic("s", placement="shared")
-
-    with_api.run(scenario, prepare=prepare)
 
 
 def test_the_limit_on_shared_topics_has_a_name(monkeypatch):

@@ -5,8 +5,6 @@ import asyncio
 import pytest
 
 from tests.simulation.api.secured import root, secured
-from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import run_simulation
 from tests.simulation.sqs.harness import Sqs, arn, bodies, fails, redrive, with_sqs
 
 
@@ -57,29 +55,6 @@ async def test_without_a_majority_requests_fail_with_errors_that_sdks_retry(sqs)
         return_exceptions=True,
     )
     assert [one for one in failures if one.response.status not in (500, 503)] == []
-
-
-def test_requests_are_refused_until_the_last_node_is_upgraded():
-    async def main(random):
-        cluster = SimCluster(random, nodes=3)
-        old = cluster.nodes[3]
-        current, old.machine_version_max = old.machine_version_max, 6
-        await cluster.start()
-        sqs = Sqs(cluster)
-        for request in sqs.create("jobs"), sqs.send("jobs", "a"), sqs.call("ListQueues"):
-            with fails("UnsupportedOperation", "version 7"):
-                await request
-        await old.stop()
-        old.machine_version_max = current
-        old.start()
-        catalog = old.broker.controller.catalog
-        await cluster.until(lambda: catalog.counters.machine_version == current, "the upgrade")
-        await sqs.create("jobs")
-        await sqs.send("jobs", "a")
-        assert bodies(await sqs.on(3).receive("jobs")) == ["a"]
-        await cluster.close()
-
-    run_simulation(main, seed=1, until_s=600)
 
 
 @pytest.mark.longer

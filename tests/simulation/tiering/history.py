@@ -63,7 +63,6 @@ async def offload(cluster, topic="t", partition=0):
     """Leaves only the last batch local."""
     await cluster.until(lambda: leader_of(cluster, topic, partition), "a leader")
     local = leader_of(cluster, topic, partition)
-    await cluster.until(lambda: local.store.machine.machine_version >= 20, "the machine version")
     while draft := offloads.due_segment(local.store, local_bytes=1, local_ms=0):
         while not draft.fill():
             pass

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from cluster import features
 from node.api.queues.calls import QueueSpec
 from node.api.queues.named_queues import QueueLocked
 from node.base.rpc.errors import RequestRefused
@@ -157,17 +156,6 @@ def test_simultaneous_declarations_stay_within_the_limit_of_a_node(monkeypatch):
         await OwningConnection(cluster, 2).declare("f")
 
     with_api.run(scenario)
-
-
-def test_exclusive_queues_wait_for_the_upgrade():
-    def prepare(cluster):
-        cluster.nodes[3].machine_version_max = features.TRANSIENT_QUEUES - 1
-
-    async def scenario(cluster):
-        with refused("FEATURE_NOT_ENABLED"):
-            await OwningConnection(cluster, 1).declare(NAME)
-
-    with_api.run(scenario, prepare=prepare)
 
 
 @pytest.mark.longer

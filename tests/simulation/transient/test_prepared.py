@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster import features
 from node.messaging.live import link
 from node.messaging.queues.transient import prepared
 from node.protocols.activemq.destinations.destination import parse_destination
@@ -120,16 +119,6 @@ async def test_a_queue_that_ends_with_its_node_fails_no_commit(cluster):
     await cluster.nodes[3].crash()
     await client.run(records("t", b"second"), publishes=to_mine(b"gone"), number=2, end=COMMIT)
     assert await client.values("t") == [b"first", b"second"]
-
-
-@with_api(nodes=1)
-async def test_copies_follow_the_commit_until_all_nodes_are_upgraded(cluster):
-    client, queue = Client(cluster), await declared(cluster, 1)
-    with patch.object(features, "PREPARED_COPIES", features.MACHINE_VERSION + 1):
-        await client.run(publishes=to_mine(b"old"))
-    assert service_of(cluster, 1).prepared.used_bytes == 0
-    await client.run(publishes=to_mine(b"new"), step=1, end=COMMIT)
-    assert (await RecordingReceiver.of(queue)).values == [b"old", b"new"]
 
 
 @with_destinations

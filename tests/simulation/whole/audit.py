@@ -52,8 +52,7 @@ async def drain(world):
     describe = world.client.admin.describe_subscription
     described = {queue: await describe(queue.name, SUBSCRIPTION) for queue in world.layout.queues}
     totals = {queue: _totals(one.partitions) for queue, one in described.items()}
-    is_counting = not world.facts["no shared groups"]  # That machine version has no accounts.
-    accounts = {queue: one.account for queue, one in described.items() if is_counting}
+    accounts = {queue: one.account for queue, one in described.items()}
     node_totals = None
     if not world.has_faults and world.ledger.origin is None:
         nodes = (await world.client.admin.get_statistics()).nodes

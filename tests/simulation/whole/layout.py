@@ -4,8 +4,6 @@ import json
 import math
 from dataclasses import dataclass, field
 
-from cluster import features
-from quorumq import QuorumqError
 from tests.simulation.routing.exchanges import hashed_queues
 from tests.simulation.sqs.harness import Sqs, arn
 
@@ -103,6 +101,7 @@ class RoutePlan:
 class Layout:
     def __init__(self, random):
         self._random = random
+        self.may_share = True
         self.queues = []
         work = [self._draw_work_queue(f"work{n}") for n in range(random.choice([1, 1, 2]))]
         entries = list(work)
@@ -185,12 +184,11 @@ class Layout:
         return [self._add(f"dead{n}-{stem}", kind, "dead") for n, kind in enumerate(kinds)]
 
     async def create(self, cluster, client):
-        version = min(node.machine_version_max for node in cluster.nodes.values())
         for queue in self.queues:
             if queue.kind == "declared":
                 await _declare(client, queue)
             elif queue.kind == "subscription":
-                may_share = version >= features.SHARED_GROUPS and self._random.random() < 0.5
+                may_share = self.may_share and self._random.random() < 0.5
                 await _subscribe(client, queue, may_share)
             else:
                 fifo = {"FifoQueue": "true"} if queue.is_fifo else {}
@@ -254,13 +252,7 @@ async def _subscribe(client, queue, may_share):
 
 async def _bind(routing, route):
     last = route.last_exchange
-    try:
-        await routing.declare_exchange(last, route.exchange_type, delayed=route.is_delayed)
-    except QuorumqError as error:
-        if error.reason != "FEATURE_NOT_ENABLED":
-            raise
-        route.exchange_type, route.is_delayed, route.weights = "fanout", False, {}
-        await routing.declare_exchange(last, "fanout")
+    await routing.declare_exchange(last, route.exchange_type, delayed=route.is_delayed)
     if route.indirection == "alternate":
         await routing.declare_exchange(route.exchange, "direct", alternate_exchange=last)
     elif route.indirection == "binding":

@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter, defaultdict
 
-from cluster import features, pages
+from cluster import pages
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.cli.backup import small_topics
 from node.log.produce import parked, send_queue
@@ -63,8 +63,6 @@ def group_ids(cluster):
 async def check(world):
     """Waits until all replicas have equal pages, and deleted topics have left none."""
     cluster, deadline = world.cluster, now() + _SETTLE_S_MAX
-    if cluster.brokers()[0].catalog.counters.machine_version < features.SHARED_GROUPS:
-        return
     while violations := await page_violations(cluster, world.facts):
         if now() > deadline:
             break

@@ -120,7 +120,7 @@ async def test_exactly_the_deliverable_records_are_leased(
         monkeypatch.setattr(batch_reader, "_PARSED_RECORDS_MAX", 0)
     q = ScheduledQueue(
         tmp_path,
-        version=random.choice((4, features.MACHINE_VERSION)),
+        version=random.choice((features.SERVED_VERSION_MIN, features.MACHINE_VERSION)),
         ordered_by_key=bool(seed % 2),
         subject_filter=random.choice(("", "", "x.*")),
         filter=random.choice(("", "", 'headers.t != "0"')),

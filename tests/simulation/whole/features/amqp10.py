@@ -12,7 +12,6 @@ from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.errors import Condition
 from node.protocols.amqp10.sections import Header
 from tests.simulation.amqp10.client import Ended, Transaction, address_of, message
-from tests.simulation.whole.features.stomp import is_served
 from tests.simulation.whole.ledger import now
 
 _OUTCOMES = {"ack": p.ACCEPTED, "reject": p.Rejected(), "retry": p.DELIVERY_FAILED}
@@ -29,7 +28,7 @@ class _Style(NamedTuple):
 def _draw_style(world, random):
     """Leaves `random` unchanged, so the chances here affect only the seeds that meet them."""
     own = Random(repr(random.getstate()))
-    return _Style(own.random() < 0.4, own.random() < 0.35) if is_served(world) else _Style()
+    return _Style(own.random() < 0.4, own.random() < 0.35)
 
 
 @asynccontextmanager

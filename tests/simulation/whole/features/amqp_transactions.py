@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 
-from cluster import features
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import ClosedByServer
 from tests.simulation.whole.features.amqp import has_lost_its_messages, open_channel, properties_of
@@ -13,19 +12,11 @@ _NAME = "AMQP transaction"
 _ACCESS_REFUSED = 403
 
 
-def _is_atomic(world):
-    """A node that has seen the machine version never commits in parts again."""
-    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
-    return min(versions, default=0) >= features.TRANSACTIONS
-
-
 async def produce(world, random, route):
     with world.tolerating(ClosedByServer):
         async with open_channel(world, random) as channel:
             await channel.call(m.TxSelect())
             for _ in world.rounds(random):
-                if not _is_atomic(world):
-                    return
                 entry = world.begin_transaction(_NAME)
                 for one in (route, *random.sample(world.layout.routes, random.choice([0, 1]))):
                     _publish(world, random, channel, entry, one)
@@ -62,8 +53,6 @@ async def _forward(world, random, channel, queue, name, subscribed_at):
     """Replaces deliveries by new messages, until a transaction does not commit."""
     taken_at = subscribed_at
     for _ in world.rounds(random):
-        if not _is_atomic(world):
-            break
         asked_at = subscribed_at or now()
         if subscribed_at is None:
             got = [one] if (one := await channel.get(queue.name)) else []

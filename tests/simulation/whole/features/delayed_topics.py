@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 
-from cluster import features
 from quorumq.errors import QuorumqError
 from tests.simulation.schedules.harness import read
 from tests.simulation.stomp.client import StompFailure
@@ -17,8 +16,7 @@ _DUE_WITHIN_S = 120
 
 async def operate(world, random):
     await world.upgraded.wait()
-    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
-    if random.random() < 0.5 or min(versions, default=0) < features.DELAYED_TOPICS:
+    if random.random() < 0.5:
         return
     confirmed_at, due_at = {}, {}  # The first has the messages that may be stored.
     with world.tolerating(QuorumqError):

@@ -7,7 +7,6 @@ import asyncio
 from collections import Counter, defaultdict
 from functools import partial
 
-from cluster import features
 from node.log.produce import fan_out_window, group_batcher
 from node.log.produce.group_requests import GroupRequests
 from node.protocols.amqp import methods as m
@@ -43,8 +42,7 @@ def prepare(world, random):
 
 
 async def _declare(world):
-    version = min(node.machine_version_max for node in world.cluster.nodes.values())
-    if world.changes_site or version < features.SHARED_GROUPS:
+    if world.changes_site:
         return
     routing = world.client.routing
     await routing.declare_exchange(_EXCHANGE, "fanout")

@@ -11,14 +11,14 @@ from itertools import count
 from quorumq import RecordOptions, methods
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.whole.features.amqp import open_channel
-from tests.simulation.whole.features.stomp import connected, is_served
+from tests.simulation.whole.features.stomp import connected
 
 _QUEUE = "shares"
 _SETTLE_S = 0.3  # for credit to reach the leader, or a message its consumer
 
 
 async def operate(world, random):
-    if world.has_faults or world.becomes_read_only or not is_served(world):
+    if world.has_faults or world.becomes_read_only:
         return
     if world.skips("group_shares", random, 0.5):
         return

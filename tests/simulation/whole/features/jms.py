@@ -2,7 +2,6 @@
 
 from contextlib import asynccontextmanager, suppress
 
-from cluster import features
 from node.protocols.activemq.openwire import commands as c
 from tests.simulation.openwire.client import JmsClient, Thrown
 from tests.simulation.whole.layout import VALUE_BYTES
@@ -15,11 +14,6 @@ _PORTS_FROM = 30_000  # Other features identify their connections by lower numbe
 
 class _Disconnected(Exception):
     """The node closes a connection after it has refused a commit with acknowledgements."""
-
-
-def _is_served(world):
-    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
-    return min(versions, default=0) >= features.SELECTORS
 
 
 async def _attach(world, random, client, **fields):
@@ -51,7 +45,7 @@ def _message(client, one, transaction=None):
 
 
 async def produce(world, random, route):
-    if route.exchange or not _is_served(world):
+    if route.exchange:
         return
     with world.tolerating(*_FAILURES):
         async with _connected(world, random) as client:
@@ -80,8 +74,6 @@ async def _enter_answer(world, message, answer):
 
 
 async def consume(world, random, queue):
-    if not _is_served(world):
-        return
     with world.tolerating(*_FAILURES), suppress(_Disconnected):
         async with _connected(world, random) as client:
             name, opened_at = world.name(_NAME), now()

@@ -8,7 +8,6 @@ from contextlib import closing, suppress
 
 from kafka.protocol.consumer import FetchRequest
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from quorumq.errors import QuorumqError
 from tests.simulation.groups.wire_members import ClassicConsumer, EpochConsumer
@@ -30,8 +29,7 @@ _USUAL = ("NONE", "LOST", "MEMBER_ID_REQUIRED", "REBALANCE_IN_PROGRESS", "NOT_CO
 
 async def operate(world, random):
     await world.upgraded.wait()
-    versions = [one.catalog.counters.machine_version for one in world.cluster.brokers()]
-    if world.changes_site or min(versions, default=0) < features.GROUP_COORDINATORS:
+    if world.changes_site:
         return
     if world.skips("kafka_members", random, 0.8):
         return

@@ -26,7 +26,7 @@ async def operate(world, random):
             world.facts["share group parked"] += 1
             world.acted_on("kafka_share_admin", _TOPIC)
             world.after_drain.append(lambda: _check(world))
-        elif "UNSUPPORTED_VERSION" not in answers:  # The cluster may have older nodes.
+        else:
             world.tolerate(answers)
 
 

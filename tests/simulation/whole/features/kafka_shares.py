@@ -5,7 +5,6 @@ import asyncio
 import itertools
 from contextlib import suppress
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from quorumq.errors import QuorumqError
 from tests.simulation.kafka import records
@@ -28,11 +27,6 @@ _TYPES = {"ack": ACCEPT, "reject": REJECT, "release": RELEASE}
 _FAILURES = (ConnectionError, TimeoutError)
 
 
-def _is_supported(world):
-    versions = (node.machine_version_max for node in world.cluster.nodes.values())
-    return min(versions) >= features.SHARE_GROUPS
-
-
 async def _connect(world, random, name, group, topic):
     client = KafkaCluster.connect(world.cluster, (await world.some_node(random)).node_id)
     return ShareMember(world.cluster, client, name, group=group, topics=(topic,))
@@ -52,7 +46,7 @@ async def _fetch(member, random, **fields):
 
 
 async def consume(world, random, queue):
-    if world.changes_site or not _is_supported(world):
+    if world.changes_site:
         return
     name = world.name("share group")
     member = await _connect(world, random, name, SUBSCRIPTION, queue.name)
@@ -93,7 +87,7 @@ class _History:
 
 
 async def operate(world, random):
-    if not (world.focus or random.random() < 0.15) or world.mirroring or not _is_supported(world):
+    if not (world.focus or random.random() < 0.15) or world.mirroring:
         return
     with world.tolerating(QuorumqError):
         await world.client.admin.create_topic(_TOPIC, partitions=random.choice([1, 3]))

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 
-from cluster import features
 from node.protocols.kafka.errors import KafkaCode
 from tests.kafka.parity.batches import records_in
 from tests.simulation.kafka.admin import SET, alter
@@ -27,9 +26,7 @@ async def operate(world, random):
     client = KafkaCluster.connect(world.cluster, (await world.some_node(random)).node_id)
     with world.tolerating(ConnectionError):
         change = ("message.timestamp.type", SET, "LogAppendTime")
-        version = min(node.machine_version_max for node in world.cluster.nodes.values())
-        code = await alter(client, change, name=queue.name)
-        if code and version >= features.APPEND_TIMESTAMPS:
+        if code := await alter(client, change, name=queue.name):
             world.tolerate(code)
     client.close()
 

@@ -4,7 +4,6 @@ import asyncio
 import itertools
 from functools import partial
 
-from cluster import features
 from jepsen.checkers.findings import Findings
 from jepsen.clients.mqtt_devices import MqttDevices
 from node.messaging.mqtt.owners.lease import LEASE_S
@@ -43,25 +42,16 @@ def prepare(world, random):
 async def _set_up(world, random):
     if world.changes_site:  # The devices do not follow a promotion.
         return
-    if _is_too_old(world) and world.disturb is None:  # It will not be upgraded either.
-        return
     around, life_s = Surroundings(world, random), random.choice([0.7, 3.0])
     world.mqtt_devices = MqttDevices(around, random, life_s=life_s, pause_s=0.7)
     world.after_traffic.append(partial(_judge, world))
-    if not _is_too_old(world):
-        await world.mqtt_devices.set_up()
-        if world.focus and world.has_faults:
-            world.disturb = partial(_disturb, world, random)
-
-
-def _is_too_old(world):
-    return any(node.machine_version_max < features.MQTT for node in world.cluster.nodes.values())
+    await world.mqtt_devices.set_up()
+    if world.focus and world.has_faults and world.upgraded.is_set():
+        world.disturb = partial(_disturb, world, random)
 
 
 async def operate(world, _random):
     if (devices := world.mqtt_devices) is not None:
-        if _is_too_old(world):
-            await devices.set_up()  # It is refused until the upgrade.
         await devices.run()
         names = world.cluster.topic_names()
         world.acted_on("mqtt", *(name for name in names if name.startswith(_QUEUES)))

@@ -1,14 +1,11 @@
-"""Keeps all topics of some runs dedicated, and otherwise moves a queue out of its shared group."""
+"""Keeps the plain topics of some runs dedicated, and moves a queue out of its shared group."""
 
-from cluster import features
 from quorumq.errors import QuorumqError
 
 
 def prepare(world, random):
     if not world.required and random.random() < 0.15:
-        for node in world.cluster.nodes.values():
-            node.machine_version_max = features.SHARED_GROUPS - 1
-        world.facts["no shared groups"] += 1
+        world.layout.may_share = False
 
 
 async def operate(world, random):

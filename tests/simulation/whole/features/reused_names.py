@@ -7,7 +7,6 @@ be lost, and nothing of one *generation* of a name may appear in the next.
 import asyncio
 from contextlib import asynccontextmanager, closing, suppress
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.protocols.amqp import methods as m
 from quorumq.errors import QuorumqError, TopicNotFound
@@ -64,7 +63,7 @@ class _Name:
     async def _use(self, expiry_ms):
         await self._insist(self.create, expiry_ms)
         async with TaskGroup("generation") as tasks:
-            if self.random.random() < 0.3 and self._has_version(features.SHARED_GROUPS):
+            if self.random.random() < 0.3:
                 tasks.start(self._move(may_grow=not expiry_ms), name="move")
             for _ in self.world.rounds(self.random):
                 await asyncio.sleep(self.random.choice([0.0, 0.0, 0.1, 0.6]))
@@ -132,12 +131,8 @@ class _Name:
         await self.world.some_node(self.random)
         return max(broker.catalog.version for broker in self.world.cluster.brokers())
 
-    def _has_version(self, version):
-        known = [one.catalog.counters.machine_version for one in self.world.cluster.brokers()]
-        return min(known, default=0) >= version
-
     def can_expire(self):
-        return self._has_version(features.KEY_EXPIRY)
+        return True
 
     def require(self, condition, rule, *what):
         if not condition:
@@ -165,11 +160,11 @@ class _RedisKey(_Name):
             for one in nodes
             if one.is_up
         )
-        return super().can_expire() and not is_ahead
+        return not is_ahead
 
     async def _use(self, expiry_ms):
         await super()._use(expiry_ms)
-        if self.kept and self.random.random() < 0.3 and self._has_version(features.SHARED_GROUPS):
+        if self.kept and self.random.random() < 0.3:
             target = self.name.removesuffix("-b") if self.name.endswith("-b") else f"{self.name}-b"
             await self._insist(self._rename, target)
             self.name, self._deleted_version = target, await self._catalog_version()

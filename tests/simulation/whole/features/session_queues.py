@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.simulation.stomp.client import StompFailure
-from tests.simulation.whole.features.stomp import connected, is_served
+from tests.simulation.whole.features.stomp import connected
 
 _NAMES = ("session-a", "session-b")
 _SETTINGS = {"auto-delete": "true"}
@@ -11,7 +11,7 @@ _SETTINGS = {"auto-delete": "true"}
 
 async def operate(world, random):
     await world.upgraded.wait()
-    if random.random() < 0.6 or not is_served(world):
+    if random.random() < 0.6:
         return
     # A queue stays if a fault has kept its first consumer from attaching, unless it expires.
     settings = {**_SETTINGS, "x-expires": 20_000} if world.has_faults else _SETTINGS

@@ -3,17 +3,11 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
-from cluster import features
 from tests.simulation.stomp.client import StompFailure
 from tests.simulation.stomp.harness import StompCluster
 from tests.simulation.whole.ledger import now
 
 _TRANSACTION = "STOMP transaction"
-
-
-def is_served(world):
-    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
-    return min(versions, default=0) >= features.SELECTORS
 
 
 @asynccontextmanager
@@ -44,7 +38,7 @@ def _send(client, message, **headers):
 
 
 async def produce(world, random, route):
-    if route.exchange or not is_served(world):
+    if route.exchange:
         return
     with world.tolerating(StompFailure):
         async with connected(world, random) as client:
@@ -62,8 +56,6 @@ async def produce(world, random, route):
 
 
 async def consume(world, random, queue):
-    if not is_served(world):
-        return
     settle = _forward if random.random() < 0.3 else _settle
     name, opened_at = world.name("STOMP"), now()
     try:

@@ -43,12 +43,6 @@ async def operate(world, random):
     is_skipped = world.skips("stream_queues", random, 0.5) and world.focus != "stream_queues"
     if is_skipped or world.changes_site:
         return
-    if world.facts["no shared groups"]:
-        return  # This cluster stays at a machine version without stream queues.
-    while not world.upgraded.is_set():
-        if not world.is_running:
-            return
-        await asyncio.sleep(0.5)
     with world.tolerating(ClosedByServer):
         async with open_channel(world, random) as channel:
             await streams.declare(channel, _NAME)

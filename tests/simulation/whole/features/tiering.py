@@ -5,14 +5,11 @@ queues, transactions, backups and mirrors on remote records.
 """
 
 import asyncio
-from contextlib import suppress
 from dataclasses import replace
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.log.tiering import collector, led
 from node.store.replica import offloads
-from quorumq.errors import FeatureNotEnabled, QuorumqError
 from tests.simulation.remote_store import SimRemoteStore, StoreFaults
 from tests.simulation.whole.archives import Archive, local_retention
 from tests.simulation.whole.remote_objects import RemoteObjects
@@ -39,7 +36,7 @@ def prepare(world, random):
     chance = {"tiering": 1.0, "mirrors": 0.5, "": 0.25}.get(world.focus, 0.0)
     if "tiering" in world.required:
         chance = 1.0
-    if random.random() >= chance or world.facts["no shared groups"]:
+    if random.random() >= chance:
         return
     cluster = world.cluster
     cluster.use_store(SimRemoteStore(world.fork_random()), [])
@@ -54,8 +51,7 @@ def prepare(world, random):
     async def begin():
         await world.resources.enter_async_context(objects.watching())
         world.at_end.append(objects.check_at_end)
-        with suppress(FeatureNotEnabled):  # `operate` repeats it after the upgrade.
-            await _tier_the_others(world, random)
+        await _tier_the_others(world, random)
 
     world.before_traffic.append(begin)
 
@@ -79,20 +75,10 @@ async def operate(world, random):
     async with TaskGroup("tiering") as tasks:
         if world.has_faults:
             tasks.start(_disturb_the_store(world, world.fork_random()), name="store")
-        while world.is_running and not _is_enabled(world):  # noqa: ASYNC110 (virtual time)
-            await asyncio.sleep(0.1)
-        if not _is_enabled(world) or world.becomes_read_only:
+        if world.becomes_read_only:
             return
-        if not world.facts["tiering: runs"]:
-            with world.tolerating(QuorumqError):
-                await _tier_the_others(world, random)
         for _ in range(3 if world.focus == "tiering" else 1):
             tasks.start(_keep_archives(world, world.fork_random()), name="archives")
-
-
-def _is_enabled(world):
-    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
-    return min(versions, default=0) >= features.TIERING
 
 
 async def _keep_archives(world, random):

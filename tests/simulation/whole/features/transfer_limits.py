@@ -1,15 +1,11 @@
 """Changes the rate limit of catch-ups, moves and uploads during the traffic."""
 
-from cluster import features
 from quorumq.errors import QuorumqError
 
 
 async def operate(world, random):
     if random.random() < 0.7:
         return
-    version = min(node.machine_version_max for node in world.cluster.nodes.values())
-    if version < features.TIERING and not world.has_faults:
-        return  # This cluster is never upgraded.
     while world.is_running:
         await world.pause(random)
         with world.tolerating(QuorumqError):

@@ -1,12 +1,11 @@
-"""Starts a cluster at the last release's machine version, and upgrades it during the traffic."""
+"""Starts a cluster at the oldest served machine version, and upgrades it during the traffic."""
 
 import asyncio
 
 from cluster import features
 from tests.simulation.whole.ledger import now
 
-_RELEASED_VERSION = 9
-_TRAFFIC_AFTERWARDS_S = 1.5  # The features that need the new version begin only then.
+_TRAFFIC_AFTERWARDS_S = 1.5  # Some features begin only then.
 
 
 def prepare(world, random):
@@ -14,7 +13,7 @@ def prepare(world, random):
         return
     world.upgraded.clear()
     for node in world.cluster.nodes.values():
-        node.machine_version_max = _RELEASED_VERSION
+        node.machine_version_max = features.SERVED_VERSION_MIN
 
     async def upgrade():
         await world.some_time(random, latest=0.5)
