@@ -28,10 +28,6 @@ from node.v1.mirror_feed_pb2 import ProgressResponse, StandbyPosition
 from quorumq.v1 import mirrors_pb2 as pb
 
 _COMPARE_TIMEOUT_S = 4.0
-_OLDER_SOURCE = (
-    "the source runs an older release, so it is copied at intervals and cannot stop its clients;"
-    " stop them before a promotion, or upgrade it"
-)
 _STATES = {
     MirrorPhase.RUNNING: pb.MIRROR_STATE_RUNNING,
     MirrorPhase.PAUSED: pb.MIRROR_STATE_PAUSED,
@@ -150,9 +146,7 @@ async def _collect_progress(tools: MirrorTools, row: StoredMirror) -> ProgressRe
 def _add_catalog_progress(status: pb.Mirror, row: StoredMirror) -> None:
     """Shows whether a standby is still copying the source's catalog."""
     position = StandbyPosition.FromString(row.position)
-    if position.is_older:
-        status.notices.add(message=_OLDER_SOURCE)
-    elif not is_listed(position) or position.rescans != row.rescans or position.needs_survey:
+    if not is_listed(position) or position.rescans != row.rescans or position.needs_survey:
         status.is_copying = True
     if row.is_replacing:
         status.notices.add(message="what conflicts with the source is being replaced")

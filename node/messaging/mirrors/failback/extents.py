@@ -12,7 +12,7 @@ that log that `lineage` identifies. A shared group keeps one such *cursor* for e
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import islice, zip_longest
 
 from node.base.rpc.call import Call, Deadline
@@ -21,7 +21,7 @@ from node.base.rpc.fan_out import ask_each
 from node.base.rpc.feed_methods import DESCRIBE_FORKS
 from node.base.work.steps import slices
 from node.messaging.mirrors.context import MirrorContext
-from node.messaging.mirrors.standby.link import SourceLink, SourceRefused
+from node.messaging.mirrors.standby.link import SourceLink
 from node.partition.commands import UNSTAMPED, MoveCursor
 from node.store.metadata.mirrors.model import OUTGOING_PHASES
 from node.store.metadata.partition_router import propose
@@ -107,7 +107,8 @@ class Extents:
         texts = {}
         topics = list(filter(None, map(self._catalog.topic_by_id, names)))
         for batch in slices(topics, _NAMES_MAX):
-            forks = await _forks(link, [names[topic.topic_id] for topic in batch])
+            request = pb.DescribeForksRequest(names=(names[topic.topic_id] for topic in batch))
+            forks = (await link.call_any(DESCRIBE_FORKS, request)).topics
             extents = await ask_each(batch, self._of_topic)
             for topic, here, there in zip(batch, extents, forks, strict=True):
                 texts[topic.topic_id] = self._describe_difference(topic, here, there, source_id)
@@ -147,15 +148,6 @@ class Extents:
         times = (row.created_at_ms for row in outgoing if row.peer_cluster_id == source_id)
         group = self._catalog.host_group(group_id)
         return group is not None and group.recovered_at_ms > min(times, default=0)
-
-
-async def _forks(link: SourceLink, names: list[str]) -> Sequence[pb.TopicExtents]:
-    try:
-        return (await link.call_any(DESCRIBE_FORKS, pb.DescribeForksRequest(names=names))).topics
-    except SourceRefused as refused:
-        if not refused.is_unknown_call:
-            raise
-    return [pb.TopicExtents() for _ in names]  # An older source was never a standby.
 
 
 def _offsets(first: int, end: int, partition: int) -> str:

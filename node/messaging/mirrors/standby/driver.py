@@ -4,9 +4,9 @@ The driver copies only the catalog; the leader of each partition follows its own
 to the source, which registers the mirror there. In a planned promotion, the attachment also makes
 the source *hand over*: the copied topics become read-only there.
 
-An *older* source has no feed of changes, so its exported catalog is polled. A *leftover* is a local
-row that the source lacks, which failback/replacement.py finds in a *survey*. A mirror
-`is_replacing` if the operator has allowed it to replace leftovers and conflicting topics.
+A *leftover* is a local row that the source lacks, which failback/replacement.py finds in a
+*survey*. A mirror `is_replacing` if the operator has allowed it to replace leftovers and
+conflicting topics.
 """
 
 from __future__ import annotations
@@ -16,16 +16,14 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from cluster import features
 from node.base.background.timing import RETRY_S, every
+from node.base.rpc.backup_methods import EXPORT_CATALOG
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
 from node.base.rpc.feed_methods import ATTACH, READ_CATALOG
 from node.messaging.mirrors.failback.extents import NOTHING_OWN, Extents
 from node.messaging.mirrors.failback.replacement import Replacement, leftovers, taken_over
 from node.messaging.mirrors.feed.catalog import KEYS_MAX
-from node.messaging.mirrors.older_sources import captures
-from node.messaging.mirrors.older_sources.catalog import ExportedCatalog, identify
 from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.promotion_checks import (
     PromotionWatch,
@@ -50,12 +48,11 @@ from node.store.metadata.mirrors.model import LEFTOVER, RECOVERY_CHANGES
 from node.store.metadata.mirrors.tables import COPIED, PROBLEM
 from node.store.metadata.topics.model import Topic
 from node.v1 import mirror_feed_pb2 as pb
-from node.v1.backup_pb2 import ExportCatalogResponse
+from node.v1.backup_pb2 import ExportCatalogRequest, ExportCatalogResponse
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPlanItem
 
 REPLACE_FLAG = "--replace"  # A problem names it if nothing else can solve that.
 _REMEDY = f"promote the mirror with --force to keep this copy, or resume it with {REPLACE_FLAG}"
-_OLDER_VERSIONS = range(features.PENDING_SCHEDULES, features.SHARED_GROUPS)
 _WAIT_MS = 5_000  # how long the source may hold a read of its catalog while nothing changes
 _LIFT_RETRY_S = 5.0
 _PROBE_TIMEOUT_S = 2.0
@@ -84,8 +81,8 @@ class StandbyDriver:
         listed = dict[str, Any]()
         conflicting_ids = set[str]()
         async with SourceLink(run, self._connect) as link:
-            is_older = (await _identified(run, link)).machine_version < features.MIRRORS
-            async for response in _listing(run, link, is_older=is_older):
+            await _identified(run, link)
+            async for response in _listing(run, link):
                 items = list[MirrorPlanItem]()
                 conflicts = dict[str, MirrorPlanItem]()
                 for encoded in response.rows:
@@ -113,7 +110,7 @@ class StandbyDriver:
                 theirs = listed.get(keys.key("user", name))
                 return bool(own and theirs and own.created_at_ms != theirs.created_at_ms)
 
-            selections = [] if is_older else await taken_over(run, link)
+            selections = await taken_over(run, link)
             async for page in leftovers(run, selections, source_has, keeps_user):
                 pairs = [(row, _item(key, row, LEFTOVER)) for key, row in page]
                 topics = {row.topic_id: item for row, item in pairs if isinstance(row, Topic)}
@@ -137,7 +134,7 @@ class StandbyDriver:
     async def lift_hand_over(self, run: MirrorRun) -> None:
         """Makes the source of a paused mirror writable, in case it missed the cancellation of a
         promotion. Failures are not reported, because the mirror is not expected to copy."""
-        if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # An older source never hands over.
+        if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has never been attached.
             return
         async with SourceLink(run, self._connect) as link:
             async for _ in every(_LIFT_RETRY_S, at_once=True):
@@ -198,13 +195,9 @@ class _CatalogCopier:
             await self._replacement.change_source(await _stored_id(self._link, source))
             await _wait_for_restart()
         self._position.ParseFromString(run.current.position)
-        if source.machine_version < features.MIRRORS:
-            await self._copy_older()
-            final_version = 1
-        else:
-            if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # It has been upgraded.
-                await _revise(run, peer_cluster_id=await _stored_id(self._link, source))
-            final_version = await self._copy_changes()
+        if run.row.peer_cluster_id.startswith(ONLY_SHOWN):  # The source has been upgraded.
+            await _revise(run, peer_cluster_id=await _stored_id(self._link, source))
+        final_version = await self._copy_changes()
         try:
             await self._drain(final_version)
         except PromotionStuck:
@@ -215,7 +208,7 @@ class _CatalogCopier:
         """Follows the source's catalog. It returns only in a planned promotion, with the version
         at which the source has handed over."""
         run = self._run
-        if self._position.is_older:
+        if self._position.is_older:  # It was stored while the source ran 0.3.0.
             self._position.CopyFrom(pb.StandbyPosition(changes=0))
         if run.is_draining:
             # With the previous revision, even a late request cannot undo the hand-over.
@@ -245,8 +238,6 @@ class _CatalogCopier:
 
     async def _catch_up(self) -> None:
         """Returns when every part has shown that it can be copied. Raises PromotionStuck."""
-        if self._run.context.catalog.counters.machine_version < features.ARRIVALS:
-            return  # Older nodes do not report that.
         self._run.whole.notice = (
             "the source accepts writes until this cluster has caught up with it"
         )
@@ -265,10 +256,7 @@ class _CatalogCopier:
             await self._replacement.survey()
             self._position.needs_survey = False
             await self._store_position()
-        await self._end_round()
-
-    async def _end_round(self) -> None:
-        """Follows a complete copy of the catalog, after which all conflicts are known."""
+        # After a complete copy of the catalog, all conflicts are known.
         if self._run.row.is_replacing:
             await self._replacement.replace()
             await _wait_for_restart()
@@ -356,46 +344,6 @@ class _CatalogCopier:
         position.rescans = self._run.row.rescans
         position.needs_survey = True
 
-    async def _copy_older(self) -> None:
-        """Polls a source that has no feed of changes. Returns only in a planned promotion."""
-        run = self._run
-        run.whole.is_copying = not self._position.is_older
-        self._position.is_older = True
-        await self._store_position()  # The followers need it first.
-        exported = ExportedCatalog(run, self._link)
-        copied = dict[str, bytes]()
-        last = None
-        async for _ in every(captures.INTERVAL_S, at_once=True):
-            asked_at_ms = run.context.now_ms()
-            current = await exported.read()
-            if current is not last:
-                last = current
-                copied = await self._copy_difference(current, copied)
-            run.whole.problem = ""
-            run.whole.behind_since_ms = asked_at_ms
-            await self._end_round()
-            if run.is_draining:
-                return
-            if (await _identified(run, self._link)).machine_version >= features.MIRRORS:
-                await _revise(run)
-
-    async def _copy_difference(
-        self, export: pb.ReadCatalogResponse, copied: dict[str, bytes]
-    ) -> dict[str, bytes]:
-        """Deletes the copies that an older source's export lacks, and applies its rows that differ
-        from `copied`. Returns its encoded rows by key, which are the next call's `copied`."""
-        run = self._run
-        local_keys = list[str]()
-        present = {row.key: row.row for row in export.rows}
-        while page := _next_keys(run, local_keys[-1] if local_keys else ""):
-            local_keys += page
-            await asyncio.sleep(0)
-        rows = [MirroredRow(key=key) for key in local_keys if key not in present]
-        changed = (row for row in export.rows if copied.get(row.key) != row.row)
-        rows += [MirroredRow(key=r.key, row=r.row, topic_id=r.topic_id) for r in changed]
-        await run.copy_rows(_deleted_topics_first(rows), None, export.next_producer_id)
-        return present
-
     async def _drain(self, final_version: int) -> None:
         """Returns when every follower has the last entry of its log. Raises PromotionStuck."""
         if self._position.final_revision != self._run.row.revision:
@@ -425,20 +373,16 @@ def with_own_records(problem: str, own_records: str) -> str:
 
 async def _identified(run: MirrorRun, link: SourceLink) -> ExportCatalogResponse:
     """Returns the source's id and version. Raises SourceError if it cannot be mirrored."""
-    source = await identify(link)
+    without_rows = ExportCatalogRequest(table="quotas", after=1 << 63, omits_shared=True)
+    source = await link.call_any(EXPORT_CATALOG, without_rows)
     if source.cluster_id == shown(run.context.catalog.cluster_id):
         raise SourceError("it is this cluster")
-    version = source.machine_version
-    link.check_version(version)
-    if version < features.MIRRORS and version not in _OLDER_VERSIONS:
-        raise SourceError(f"the source has machine version {version}; upgrade it")
+    link.check_version(source.machine_version)
     return source
 
 
 async def _stored_id(link: SourceLink, source: ExportCatalogResponse) -> str:
-    """Returns the source's id as the mirror's row stores it; see `shown_peer`."""
-    if source.machine_version < features.MIRRORS:
-        return ONLY_SHOWN + source.cluster_id
+    """Returns the source's real id, which the mirror's row stores."""
     cluster_id = (await link.call_any(READ_CATALOG, pb.ReadCatalogRequest())).cluster_id
     if shown(cluster_id) != source.cluster_id:
         raise SourceError("its addresses lead to different clusters")
@@ -457,11 +401,8 @@ async def _wait_for_restart() -> NoReturn:
 
 
 async def _listing(
-    run: MirrorRun, link: SourceLink, *, is_older: bool
+    run: MirrorRun, link: SourceLink
 ) -> AsyncGenerator[pb.ReadCatalogResponse, None]:
-    if is_older:
-        yield await ExportedCatalog(run, link).read()
-        return
     request = pb.ReadCatalogRequest(config=_selection(run), scan_after=pb.ScanPosition())
     while request.HasField("scan_after"):
         response = await link.call_any(READ_CATALOG, request)

@@ -1,7 +1,6 @@
 """Calls a quorumq source through whichever of its nodes answers.
 
-A *pull* asks for the next entries of one log, and all pulls share one stream. A source of an older
-release cannot answer pulls, so `CapturePulls` emulates them with its snapshots, the *captures*.
+A *pull* asks for the next entries of one log, and all pulls share one stream.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from node.base.background.timing import retry
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.feed_methods import FOLLOW
 from node.base.tls.mirror_login import SourceSecurity, in_mirror_terms
-from node.messaging.mirrors.older_sources.captures import CAPTURED, CapturePulls
 from node.messaging.mirrors.pull_stream import PullStream, Stream
 from node.messaging.mirrors.run import MirrorRun, SourceError
 from node.store.metadata.catalog_access import shown
@@ -31,6 +29,7 @@ Connect = Callable[[str, MirrorConfig, MirrorSecrets], Channel]  # It takes `hos
 
 CALL_S = 10.0
 ONLY_SHOWN = "shown:"  # marks a stored cluster id as the public one; see `shown_peer`
+_CAPTURED = "captured."  # begins the lineage of a copy that was made while the source ran 0.3.0
 # After these errors, the link stays with its node.
 _NODE_INDEPENDENT_REASONS = "TOPIC_NOT_FOUND", "SESSION_EXPIRED", "THROTTLED"
 _REMEDIES = {
@@ -40,12 +39,11 @@ _REMEDIES = {
 
 
 class SourceRefused(SourceError):
-    """A call has failed for this `reason`, or because the node's release does not have it."""
+    """A call has failed for this `reason`."""
 
-    def __init__(self, message: str, reason: str, *, is_unknown_call: bool) -> None:
+    def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
         self.reason = reason
-        self.is_unknown_call = is_unknown_call
 
     @property
     def needs_operator(self) -> bool:
@@ -63,7 +61,7 @@ def given_endpoints(config: MirrorConfig) -> list[str]:
 
 def shown_peer(row: StoredMirror) -> str:
     """Returns the other cluster's public id. The row normally has its real id, a secret that keys
-    the tokens of producers, but an older source reveals only the public one."""
+    the tokens of producers, but a source of 0.3.0 revealed only the public one."""
     stored = row.peer_cluster_id
     return stored.removeprefix(ONLY_SHOWN) if stored.startswith(ONLY_SHOWN) else shown(stored)
 
@@ -92,7 +90,6 @@ class SourceLink:
             self._tasks,
         )
         self._name = outgoing_name(run)
-        self._captures = CapturePulls(run, self)
 
     async def __aenter__(self) -> Self:
         return self
@@ -138,19 +135,11 @@ class SourceLink:
     def pull(self, request: pb.Pull) -> asyncio.Future[pb.Pulled]:
         """Asks for the next entries of a log. The result must be passed to `checked`."""
         request.mirror = self._name
-        if pb.StandbyPosition.FromString(self._run.current.position).is_older:
-            return self._tasks.start(self._pull_from_capture(request), name="capture")
-        if request.lineage.startswith(CAPTURED):
-            # The source has been upgraded, and a copy of its captures has no position in its log.
+        if request.lineage.startswith(_CAPTURED):
+            # Such a copy has no position in the source's log.
             request.ClearField("lineage")
             request.ClearField("after")
         return self._pulls.pull(request)
-
-    async def _pull_from_capture(self, request: pb.Pull) -> pb.Pulled:
-        try:
-            return await self._captures.answer(request)
-        except SourceError as error:
-            return pb.Pulled(error=RequestRefused("NO_LEADER", str(error)).error)
 
     def checked(self, result: pb.Pulled) -> pb.Pulled:
         if result.HasField("error"):
@@ -197,8 +186,4 @@ class SourceLink:
             self._endpoint_index += 1
         self._connected.discard(endpoint)
         text = in_mirror_terms(error.message) + _REMEDIES.get(error.reason, "")
-        return SourceRefused(
-            text if endpoint in text else f"{endpoint}: {text}",
-            error.reason,
-            is_unknown_call=failure.code.name == "UNIMPLEMENTED",
-        )
+        return SourceRefused(text if endpoint in text else f"{endpoint}: {text}", error.reason)

@@ -1,1 +1,0 @@
-"""Mirrors a cluster of the previous release, which offers only the calls of backups."""
