@@ -261,10 +261,7 @@ class ChannelPublishing:
             await _wait_as_blocked(self._channel.connection, room)
         messages, return_frames = self._end_transaction(transaction)
         self._client.published += len(messages)
-        if self._api.transactions.is_available:
-            await self._commit_atomically(messages, return_frames)
-        else:
-            await self._commit_in_parts(messages, return_frames)
+        await self._commit_atomically(messages, return_frames)
         self._channel.send_method(m.TxCommitOk())
 
     async def _commit_atomically(self, messages: list[RoutedMessage], return_frames: bytes) -> None:
@@ -282,19 +279,6 @@ class ChannelPublishing:
         if (settling := consuming.settled()) is not None:
             with suppress(RequestRefused):  # It has committed, and the requeues are retried.
                 await settling
-
-    async def _commit_in_parts(self, messages: list[RoutedMessage], return_frames: bytes) -> None:
-        """Serves clusters below features.TRANSACTIONS. The messages are stored before the
-        acknowledgements, so that a failure loses no input."""
-        if return_frames:
-            self._channel.send(return_frames)
-        if messages:
-            assert self._publisher is not None
-            if refusals := _publisher_refusals(await self._publisher.store(messages)):
-                raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
-        self._channel.consuming.commit()
-        if (settling := self._channel.consuming.settled()) is not None:
-            await settling
 
 
 def _confirmation(refused: RequestRefused | None) -> bool | None:

@@ -24,8 +24,13 @@ from node.protocols.kafka.routes import CloseConnection, KafkaCall, KafkaModule,
 
 # With the wait for its turn, an attempt stays within the 30 s that clients allow for a login.
 REFUSAL_DELAY_S = 24.0
-_TRANSACTION_FEATURES = {"transaction.version": 2}  # This level makes clients follow KIP-890.
-_GROUP_FEATURES = {"group.version": 1, "share.version": 2}  # Level 2 adds dead letters.
+_FEATURE_LEVELS = {
+    "group.version": 1,
+    "share.version": 2,  # This level adds dead letters.
+    "transaction.version": 2,  # This level makes clients follow KIP-890.
+}
+# Clients ignore a list of features whose epoch is older than one that they have seen.
+_FEATURES_EPOCH = 2
 
 
 class Negotiation(KafkaModule):
@@ -52,22 +57,17 @@ class Negotiation(KafkaModule):
                 for key, route in sorted(self._served.items())
             ],
         )
-        # Only the features depend on the cluster's state. All nodes report the same API versions.
-        if self._api.transactions.is_available:
-            has_groups = self._api.group_configs.is_available
-            levels = (_GROUP_FEATURES if has_groups else {}) | _TRANSACTION_FEATURES
-            response.supported_features = [
-                response.SupportedFeatureKey(name=name, min_version=level, max_version=level)
-                for name, level in levels.items()
-            ]
-            response.finalized_features = [
-                response.FinalizedFeatureKey(
-                    name=name, min_version_level=level, max_version_level=level
-                )
-                for name, level in levels.items()
-            ]
-            # Clients ignore a list of features whose epoch is older than one that they have seen.
-            response.finalized_features_epoch = 2 if has_groups else 1
+        response.supported_features = [
+            response.SupportedFeatureKey(name=name, min_version=level, max_version=level)
+            for name, level in _FEATURE_LEVELS.items()
+        ]
+        response.finalized_features = [
+            response.FinalizedFeatureKey(
+                name=name, min_version_level=level, max_version_level=level
+            )
+            for name, level in _FEATURE_LEVELS.items()
+        ]
+        response.finalized_features_epoch = _FEATURES_EPOCH
         return response
 
 

@@ -38,8 +38,6 @@ logger = logging.getLogger(__name__)
 # The codes for the reasons that a retry cannot cure.
 _FINAL = {
     **dict.fromkeys(DENIED, KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
-    # Every client gives up at this code, whereas some retry UNSUPPORTED_VERSION for ever.
-    "FEATURE_NOT_ENABLED": KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     "PRODUCER_FENCED": KafkaCode.PRODUCER_FENCED,
     # As in Kafka, a producer whose transaction has timed out is told that it is fenced.
     "TRANSACTION_ABORTED": KafkaCode.PRODUCER_FENCED,
@@ -52,7 +50,7 @@ _FINAL = {
     "READ_ONLY": KafkaCode.POLICY_VIOLATION,
     "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
 }
-_LOGGED_REASONS = ("FEATURE_NOT_ENABLED", "BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
+_LOGGED_REASONS = ("BAD_REQUEST", "BAD_NAME", "QUOTA", "READ_ONLY")
 
 
 class _Joined(NamedTuple):

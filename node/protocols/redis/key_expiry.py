@@ -12,7 +12,7 @@ from functools import partial
 
 from node.api.redis_streams.entries import EXPIRED, AdmittedExpiry, Condition
 from node.api.redis_streams.keys import Topic
-from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.rpc.errors import ignoring
 from node.base.work.steps import weighed
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import (
@@ -138,19 +138,6 @@ class ExpiryChanges:
                 self._replies[index] = error.with_traceback(None) if rule.ms else 0
 
 
-async def require_expiry(session: ClientSession, name: str) -> None:
-    """Raises CommandError while the cluster has nodes that do not know the command."""
-    if name not in _SETTERS:
-        return
-    try:
-        await session.api.stream_entries.ensure_expiry()
-    except RequestRefused as refused:
-        if refused.reason != "FEATURE_NOT_ENABLED":
-            raise
-        text = f"ERR unsupported command '{name.upper()}': {refused.error.message}"
-        raise CommandError(text) from None
-
-
 def may_delete(name: str, request: Sequence[bytes]) -> bool:
     """Returns whether a change of the deadline may remove the key at once."""
     if name == "persist":
@@ -201,7 +188,6 @@ async def _change(name: str, session: ClientSession, args: Sequence[bytes]) -> R
             await api.stream_entries.add_atomically((), (), api.transactions, context, admitted)
         return (await changes.replies())[0]
 
-    await require_expiry(session, name)
     reply = await unless_missing(attempt())
     if reply is None:  # The stream has expired meanwhile, and the key may name a new one.
         reply = await unless_missing(attempt()) or 0

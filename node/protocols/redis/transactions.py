@@ -24,7 +24,6 @@ from node.protocols.redis.key_expiry import (
     EXPIRY_CHANGES_MAX,
     ExpiryChanges,
     may_delete,
-    require_expiry,
 )
 from node.protocols.redis.parser import size_of
 from node.protocols.redis.pubsub import PUBLISHING, SUBSCRIBING, publish_all
@@ -117,11 +116,6 @@ async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
             raise CommandError(f"{_ABORTED} previous errors.")
         if queued.size > LARGE_INPUT_BYTES:
             await session.await_room()
-        try:
-            for name in sorted({command.name for command, _ in queued.requests}):
-                await require_expiry(session, name)
-        except (CommandError, RequestRefused) as failure:
-            return _after_failure(failure, [], 0, has_written=False)
         return await _run_all(session, queued.requests)
     finally:
         session.may_block = True

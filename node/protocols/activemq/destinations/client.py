@@ -269,9 +269,7 @@ class Client:
             if (failure := ended.failure) is not None:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
-                acks, due_after_commit = await enlist(
-                    held, stack, lambda delivered: delivered.feed.can_reject()
-                )
+                acks, due_after_commit = await enlist(held, stack)
                 await self._sender.commit(ended, [*acks, *other_acks])
         except BaseException as error:
             # This is safe even if the outcome is unknown: a release does not affect a prepared

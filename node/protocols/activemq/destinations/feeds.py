@@ -147,7 +147,6 @@ class Feed:
         # This returns whether a message may arrive soon, where the source's count is not enough.
         self.may_have_more: Callable[[], Awaitable[bool]] | None = None
         self._sink = sink
-        self._api = parts.api.destinations
         self._time = parts.api.time
         is_no_local = sink.options.is_no_local and origin.destination.is_topic
         is_own = sink.options.is_own or partial(_has_id_prefix, f"{parts.connection_id}:")
@@ -158,10 +157,6 @@ class Feed:
     def attached(self, consumption: Attachment) -> None:
         self._consumption = consumption
         self.source = consumption.source
-
-    def can_reject(self) -> bool:
-        """Returns False during an upgrade, if the queue's leader might drop a rejected message."""
-        return self._api.has_default_target or not self.origin.topic or self.keeps_rejected()
 
     def can_deliver(self) -> bool:
         return self._consumption is not None and self.source.has_ready()

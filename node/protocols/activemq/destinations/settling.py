@@ -13,7 +13,6 @@ from functools import partial
 
 from node.api.queues.consuming import (
     DEFAULT_TARGET_PREFIX,
-    DISCARDED_EXPIRED,
     Disposition,
     SettlingSource,
 )
@@ -32,7 +31,6 @@ from node.protocols.activemq.destinations.parts import ClientParts
 CAUSE_BYTES_MAX = 1_000
 # A client that never waits for its settlements must not make sources pile up.
 _SOURCES_MAX = 256
-_UPGRADE_PAUSE_S = 5.0
 
 
 @dataclass(slots=True, eq=False)
@@ -77,10 +75,6 @@ class Settlements:
             feed.held -= len(deliveries)
             unflushed = self.touch(feed.source)
             receipts = list(map(receipt_of, deliveries))
-            is_dead_letter = disposition is Disposition.REJECT and cause != DISCARDED_EXPIRED
-            if is_dead_letter and not feed.can_reject():
-                self._parts.start(_return_later(feed.source, receipts), "rejections")
-                continue
             # A message whose lease is lost returns to its queue anyway, so a requeue cannot fail.
             is_final = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
             on_lost = unflushed.note_loss if is_final else None
@@ -132,15 +126,6 @@ class Settlements:
                 await self._parts.retrying(partial(_flush, source))
         except RequestRefused as refused:
             unflushed.note_refusal(refused)
-
-
-async def _return_later(source: SettlingSource, receipts: list[object]) -> None:
-    """Returns messages that cannot be dead-lettered until an upgrade has ended.
-
-    The pause keeps their consumer from spinning, and a return counts toward no delivery limit.
-    """
-    await asyncio.sleep(_UPGRADE_PAUSE_S)
-    source.settle(receipts, Disposition.RETURN)
 
 
 async def _flush(source: SettlingSource, _context: object) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from node.api.admin.security import ALL_TOPICS
-from node.api.names import is_given_prefix
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.definitions.acl_order import includes
@@ -60,10 +59,6 @@ async def put_permission(call: ManagementCall) -> JsonReply:
         problem, advice = permission.gaps[0]
         raise RequestRefused("BAD_REQUEST", f"{problem} {advice}")
     _refuse_wider_rights(account, permission)
-    if any(is_given_prefix(entry.topic) for entry in permission.entries):
-        # A prefix like `orders.**` needs the same cluster version as notes. If a node is too old,
-        # the request must fail before any right is revoked.
-        await call.api.security.ensure_user_notes()
     reads_back = permission.entries and expressions_of(permission.entries) == given
     note = () if reads_back else tuple(given.values())
     await call.api.security.set_user_note(account.name, namespace, note, call.context)

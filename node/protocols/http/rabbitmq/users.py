@@ -116,7 +116,6 @@ async def put_user(call: ManagementCall) -> JsonReply:
     new_rights = [pb.AclEntry(principal=name, action=action, cluster=True) for action in actions]
     if existing:
         _check_new_tags(call, existing[0], tags)
-    await security.ensure_user_notes()
     if not existing:
         with ignoring("ALREADY_EXISTS"):
             await security.create_user(pb.CreateUserRequest(name=name), call.context)

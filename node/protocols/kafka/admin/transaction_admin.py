@@ -75,10 +75,9 @@ class KafkaTransactionAdmin(KafkaModule):
         try:
             transactions = await self._coordinated_here(call, asked)
         except RequestRefused as refused:
-            if refused.reason != "FEATURE_NOT_ENABLED":  # Then there are no transactions to list.
-                # This is the only code that makes the Java client repeat the request.
-                retry = KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
-                code = call.fail(retry if refused.error.retriable else refused)
+            # This is the only code that makes the Java client repeat the request.
+            retry = KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
+            code = call.fail(retry if refused.error.retriable else refused)
         listed = await call.rows(
             response.TransactionState(
                 transactional_id=info.transactional_id,

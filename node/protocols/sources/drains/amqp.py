@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from typing import TypeVar, cast
 
 from node.api.broker import BrokerApi
-from node.api.mirrors.queue_sink import own_context, refuse_own_cluster, supports_streams
+from node.api.mirrors.queue_sink import own_context, refuse_own_cluster
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import bad_request
@@ -215,8 +215,7 @@ class _Rabbitmq(SourceBroker):
         """Returns the queues to create here. Streams are not drained, but their publishers will
         need them."""
         names = {queue.name for queue in queues if not queue.blocker}
-        if supports_streams(self.run):
-            names.update(queue.name for queue in queues if queue.config and queue.config.stream)
+        names.update(queue.name for queue in queues if queue.config and queue.config.stream)
         return names
 
     async def create(self, name: str) -> str:
