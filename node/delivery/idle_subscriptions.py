@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 
-from cluster import features
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import every
@@ -307,8 +306,7 @@ class IdleSubscriptions:
         recent_ms = min(self._period_ms(row) // _POLLS, _RECENT_POLL_MS) // 2
         if topic.is_shared and stored and 0 <= mark.since_ms - stored.since_ms < recent_ms:
             return False
-        is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
-        return is_enabled and mark != stored and self._period_ms(row) > GRACE_MS
+        return mark != stored and self._period_ms(row) > GRACE_MS
 
     async def _delete(self, topic: Topic, row: Subscription, digest: bytes) -> None:
         """Deletes the subscription unless it was altered or used, or has dead letters. Each
@@ -349,17 +347,18 @@ class SubscriptionUseProbe:
     def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
         self._router = router
         self._dispatchers = dispatchers
-        self._one = router.offer("subscription.use", self._one_here)
-        self._many = router.offer("subscription.uses", self._many_here)
+        self._uses = router.offer("subscription.uses", self._uses_here)
 
     async def digests(
         self, topic: Topic, rows: Sequence[Subscription], deadline: Deadline
     ) -> list[bytes]:
         """Returns IN_USE for a subscription that has a consumer now. Raises RequestRefused unless
         every partition answers."""
-        ids = [row.subscription_id for row in rows]
-        answers = await ask_each(topic.group_ids, lambda group: self._ask(group, ids, deadline))
-        by_row = zip(*answers, strict=True)
+        request = pb.SubscriptionUsesRequest(subscription_ids=(row.subscription_id for row in rows))
+        answers = await ask_each(
+            topic.group_ids, lambda group: self._router.ask(group, self._uses, request, deadline)
+        )
+        by_row = zip(*(answer.uses for answer in answers), strict=True)
         return [self._digest(topic, row, uses) for row, uses in zip(rows, by_row, strict=True)]
 
     def _digest(self, topic: Topic, row: Subscription, uses: Sequence[pb.SubscriptionUse]) -> bytes:
@@ -370,23 +369,7 @@ class SubscriptionUseProbe:
         traces = empty_generation(catalog, topic, row), [list(use.marks) for use in uses]
         return hashlib.blake2b(repr(traces).encode(), digest_size=12).digest()
 
-    async def _ask(
-        self, group_id: int, ids: Sequence[str], deadline: Deadline
-    ) -> Sequence[pb.SubscriptionUse]:
-        router = self._router
-        if router.catalog.counters.machine_version >= features.IDLE_MARKS:
-            request = pb.SubscriptionUsesRequest(subscription_ids=ids)
-            return (await router.ask(group_id, self._many, request, deadline)).uses
-        requests = [pb.SubscriptionUseRequest(subscription_id=one) for one in ids]
-        return await ask_each(requests, lambda one: router.ask(group_id, self._one, one, deadline))
-
-    async def _one_here(
-        self, local: LocalReplica, request: pb.SubscriptionUseRequest
-    ) -> pb.SubscriptionUse:
-        await local.group.read_index()
-        return await self._use(local, request.subscription_id)
-
-    async def _many_here(
+    async def _uses_here(
         self, local: LocalReplica, request: pb.SubscriptionUsesRequest
     ) -> pb.SubscriptionUses:
         await local.group.read_index()

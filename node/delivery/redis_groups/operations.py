@@ -20,7 +20,6 @@ from weakref import WeakKeyDictionary
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.records.batches import records_of
 from node.base.rpc.errors import RequestRefused
@@ -92,7 +91,6 @@ class RedisGroupLeader:
         router.instances.rests.append(lambda local: 0 if local.redis.readers.has_reports() else inf)
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if local.store.machine.queues.get(subscription_id) is None:
             await local.group.read_index()  # A deposed leader may have missed its creation.
         _, leader = self._find_known(local.group_id, subscription_id)
@@ -215,7 +213,6 @@ class RedisGroupLeader:
         return Empty()
 
     async def _query(self, local: LocalReplica, request: pb.PendingQuery) -> pb.PendingPage:
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
         queue, _ = self._view(local, request.subscription_id)
         return pending_page(queue, request, local.store.stamp().wall_time_ms)
@@ -223,7 +220,6 @@ class RedisGroupLeader:
     async def _info(
         self, local: LocalReplica, request: pb.GroupInfoRequest
     ) -> pb.GroupInfoResponse:
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
         store = local.store
         pace = WorkPace()
@@ -243,7 +239,6 @@ class RedisGroupLeader:
 
     async def _locate(self, local: LocalReplica, step: pb.GroupStep) -> pb.GroupStep:
         """Fills in the id and the position at which a new group begins."""
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
         store = local.store
         if not step.HasField("id"):

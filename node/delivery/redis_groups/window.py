@@ -19,7 +19,6 @@ from heapq import merge
 from itertools import islice
 from math import inf
 
-from cluster import features
 from node.base.records.compression import COMPRESSED
 from node.delivery.dead_letters.targets import named_subscriptions
 from node.delivery.queue.leader.queue_leader import QueueLeader
@@ -276,7 +275,6 @@ def _readable_ahead(local: LocalReplica, leader: QueueLeader) -> ProposedEntries
     is_next = not queue.waiting and queue.cursor == machine.stable_offset == machine.next_offset
     is_readable = (
         is_next
-        and machine.machine_version >= features.GRANT_TERMS
         and len(append.batch) <= READ_BYTES
         and not needs_classification(append.features, leader.settings())
         and not leader.scheduler.groups.may_be_in(append)

@@ -20,7 +20,6 @@ import logging
 from collections.abc import Iterator
 from functools import partial
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, ignoring, refused_of
 from node.delivery.liveness.timeouts import ConsumerTimeouts
@@ -99,10 +98,9 @@ class PartitionOwners:
     ) -> own.TakePartitionResponse:
         """Makes the session the owner, or returns an empty response if it cannot own the partition
         now. A session that `is_coming_back` only resumes a partition that it still owns."""
-        if not request.is_coming_back:
-            await self._router.ensure_machine_version(local, features.STREAM_OWNERS)
-            if await self._awaits_older_partitions(local, request.subscription_id):
-                return own.TakePartitionResponse()
+        is_new = not request.is_coming_back
+        if is_new and await self._awaits_older_partitions(local, request.subscription_id):
+            return own.TakePartitionResponse()
         while True:
             positions = local.store.machine.positions
             owner = positions.owners.get(request.subscription_id)

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
-from cluster import features
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -176,7 +175,7 @@ class DeadLetterProgress(LeaderPart):
             may_have_letters = (
                 queue.dead_letters or queue.leased_records or update.dropped or update.evicted
             )
-            if may_have_letters and queue.context.machine_version >= features.DEAD_LETTER_OUTCOMES:
+            if may_have_letters:
                 update.letter_route = self._route
 
     def update_ended(self) -> None:

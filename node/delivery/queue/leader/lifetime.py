@@ -13,7 +13,6 @@ from enum import Enum, auto
 from itertools import chain
 from math import inf
 
-from cluster import features
 from cluster.api import RaftRefused
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -287,9 +286,7 @@ class QueueIdleMark:
     @property
     def _can_place(self) -> bool:
         # A correction replaces the queue's leader, which would not know of a mark in flight.
-        store = self._local.store
-        is_known = store.machine.machine_version >= features.QUEUE_IDLE_MARKS
-        return is_known and not (self.is_set or store.clock.is_correcting)
+        return not (self.is_set or self._local.store.clock.is_correcting)
 
     def _propose_removal(self) -> asyncio.Future[object]:
         self.is_outdated = True

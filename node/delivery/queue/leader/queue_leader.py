@@ -17,7 +17,6 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
 from cluster.load import LoadMeter
@@ -365,7 +364,6 @@ class QueueLeader:
             return update
         self._update_scope = _UpdateScope.ALL
         self._add_all_parts(update, now, settings, index)
-        _clear_unsupported_fields(update, self.reader.store.machine.machine_version)
         empty_update = QueueUpdate(self.queue.number, settings.failed_attempts_max)
         if update != empty_update:
             return update
@@ -460,15 +458,3 @@ class QueueLeader:
         for consumer in self.consumers:
             self.consumers.remove(consumer)
             consumer.detach(refusal)
-
-
-def _clear_unsupported_fields(update: QueueUpdate, machine_version: int) -> None:
-    """Clears what an older state machine would ignore, so that it causes no needless log entry."""
-    if machine_version < features.DECLARED_QUEUES:
-        update.presence = ()
-        update.had_consumer = False
-        update.purged_below = 0
-    if machine_version < features.FAILED_ATTEMPTS:
-        update.keeps_attempts = False
-        update.reasons = ()
-        update.retry_rows_max = 0

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
-from cluster import features
 from node.base.background.timing import Timer
 from node.base.background.weak import weakly
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -154,8 +153,7 @@ class LeaseReserves(LeaderPart):
         return consumer.window_share <= WINDOW_RECORDS_MAX and self._is_allowed(consumer)
 
     def _is_allowed(self, consumer: AttachedConsumer) -> bool:
-        """Returns whether the consumer, the queue and the machine version permit a reserve. A
-        leader of an earlier release would send an inherited one beyond the window."""
+        """Returns whether the consumer and the queue permit a reserve."""
         if consumer.is_shared or consumer.priority or not consumer.session.session_timeout_ms:
             return False
         session = consumer.session
@@ -165,8 +163,7 @@ class LeaseReserves(LeaderPart):
         lease_ms = session.lease_ms if session.HasField("lease_ms") else settings.lease_ms
         if lease_ms or settings.ack_timeout_ms:
             return False
-        version = self._store.machine.machine_version
-        return version >= features.LEASE_RESERVES and may_lease_ahead(settings)
+        return may_lease_ahead(settings)
 
     def bind(self, consumer: AttachedConsumer, number: int, size: Callable[[Lease], int]) -> int:
         """Sends a returning consumer the leases that it missed, and returns how many it holds.

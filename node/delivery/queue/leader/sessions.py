@@ -16,7 +16,6 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice
 
-from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -118,8 +117,7 @@ class QueueSessions(LeaderPart):
         """Calls `confirm`. A consumer that keeps others out waits until its presence is in the
         log."""
         is_exclusive = session_id == self._consumers.presence.exclusive_session_id
-        is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
-        if is_recorded and (is_exclusive or self._settings().single_active_consumer):
+        if is_exclusive or self._settings().single_active_consumer:
             self._consumers.presence.when_recorded(session_id, confirm)
         else:
             confirm()

@@ -10,7 +10,6 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from cluster import features
 from cluster.api import RandomSource
 from node.base.background.timing import Timer
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
@@ -101,8 +100,7 @@ class QueueSettlements(LeaderPart):
         self.reclaims.redirect(batch)
         if settings.accept_late_acks:
             batch.late_acks = self._late.redirect(batch)
-        can_reclaim = self._store.machine.machine_version >= features.RECLAIM
-        if batch.reclaims and can_reclaim and not self._sessions.choose_active():
+        if batch.reclaims and not self._sessions.choose_active():
             batch.reclaimed = self.reclaims.find(batch)
         return batch
 

@@ -24,7 +24,7 @@ from node.base.records.ingest import FEATURES, SCHEDULED
 from node.base.work.budget import RECORD_US, ROW_US
 from node.base.work.steps import Steps
 from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
-from node.delivery.queue.scheduling.delay import shared_due_ms, wall_times_ms
+from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import OWN_TIMES, expiries_ms
 from node.delivery.queue.scheduling.open_rows import ROW_OFFSETS_MAX, OpenRows
 from node.delivery.queue.scheduling.ready_rows import tenants_of
@@ -111,7 +111,6 @@ class Classifier:
         self._queue = queue
         self._reader = reader
         self._settings = settings
-        self._defers = reader.store.machine.machine_version >= features.PROMOTION
         self._shares_expiries = reader.store.machine.machine_version >= features.SHARED_EXPIRIES
         self._handover_ends_ms = 0  # the latest expiry that was postponed for a consumer
         self._selector: Selector | None = None
@@ -144,7 +143,7 @@ class Classifier:
         history = row.history
         if history.delivery_count:
             return
-        due_at_ms = _DEFERRED.due_at_ms if row.due_at_ms and self._defers else row.due_at_ms
+        due_at_ms = _DEFERRED.due_at_ms if row.due_at_ms else 0
         (expiry,) = self._expiry_keys([history.expires_at_ms], now_ms)
         key = SchedulingKey(history.priority, due_at_ms, expiry, history.tenant)
         self._open_rows.add(key, row_id, row)
@@ -217,8 +216,6 @@ class Classifier:
             return None
         self._reader.budget.spend(RECORD_US + stored.record_count // 64)
         lowest, highest = priority_range(batch_features, row_columns(stored), self._settings)
-        if highest and self._reader.store.machine.machine_version < features.GRANT_TERMS:
-            return None
         self._prioritized_end = max(self._prioritized_end, stored.next_offset)
         return highest if lowest == highest else None
 
@@ -472,29 +469,29 @@ class Classifier:
         self._reader.budget.spend(RECORD_US * len(deltas))
         appended_ms, times = self._reader.times(stored)
         due = wall_times_ms(appended_ms, times.deliver_at_ms, times.delay_ms, deltas)
-        future = [due_ms for due_ms in due if due_ms > now_ms] if self._defers else []
+        future = [due_ms for due_ms in due if due_ms > now_ms]
         if future:
             span.deferred_until_ms = min(span.deferred_until_ms or future[0], *future)
             deltas = [delta for delta, due_ms in zip(deltas, due, strict=True) if due_ms <= now_ms]
             span.add(_DEFERRED, bits ^ bits_at([n - shift for n in deltas], bits.bit_length()))
-            due = [0] * len(deltas)
         times_ms = self._expiries_ms(stored, deltas, now_ms)
         keys = zip(
             priorities_of(columns, deltas, self._settings),
-            [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
             self._expiry_keys(times_ms, now_ms),
             self._tenants(stored, deltas),
             strict=True,
         )
-        groups: dict[tuple[int, int, int, int], int] = {}
-        earliest_ms: dict[tuple[int, int, int, int], int] = {}
+        groups: dict[tuple[int, int, int], int] = {}
+        earliest_ms: dict[tuple[int, int, int], int] = {}
         for delta, key, at_ms in zip(deltas, keys, times_ms, strict=True):
             if at_ms and (key not in earliest_ms or at_ms < earliest_ms[key]):
                 earliest_ms[key] = at_ms
             groups[key] = groups.get(key, 0) | (1 << (delta - shift))
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
-            span.add(SchedulingKey(*key), group_bits, earliest_ms.get(key, 0))
+            priority, expiry, tenant = key
+            due_now = SchedulingKey(priority, 0, expiry, tenant)
+            span.add(due_now, group_bits, earliest_ms.get(key, 0))
 
     def _expiries_ms(self, stored: RecordRow, deltas: Sequence[int], now_ms: int) -> list[int]:
         times = expiries_ms(self._reader, stored, deltas, self._settings.rules)

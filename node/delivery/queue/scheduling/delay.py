@@ -1,12 +1,9 @@
 """Holds back delayed records and retries until they are due.
 
-From machine version 5 on, neighbouring future records share one deferred row, whatever their due
-times, priorities, expiries and tenants. The row carries only their earliest due time. When that
-comes, the row is *overdue*. The leader then reads the individual times into a *timetable*, and
-*promotes* the due records to ordinary rows. Bit n of a row stands for `base_offset + n`.
-
-Older machines cannot promote. There, records share a row only if they have the same attributes and
-similar due times, and they are leased directly from it.
+Neighbouring future records share one deferred row, whatever their due times, priorities, expiries
+and tenants. The row carries only their earliest due time. When that comes, the row is *overdue*.
+The leader then reads the individual times into a *timetable*, and *promotes* the due records to
+ordinary rows. Bit n of a row stands for `base_offset + n`.
 """
 
 from __future__ import annotations
@@ -14,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 
-from cluster import features
 from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import Invalidate
@@ -48,17 +44,9 @@ def wall_times_ms(
     ]
 
 
-def shared_due_ms(due_ms: int, now_ms: int) -> int:
-    """Returns the due time of a record's row on a machine that cannot promote.
-
-    It is early by up to an eighth of the delay. An early time is marked by not being on a tick.
-    """
-    slack_ticks = (due_ms - now_ms) // 8 // TICK_MS
-    step_ms = TICK_MS << max(0, slack_ticks.bit_length() - 1)  # a power of two of ticks
-    if step_ms == TICK_MS:
-        return due_ms
-    step_start_ms = due_ms // step_ms * step_ms
-    return step_start_ms - 1  # off the tick
+def _is_deferred(row: Waiting) -> bool:
+    """Returns whether the row's records may be due later than the row."""
+    return row.due_at_ms != 0 and not row.history.delivery_count
 
 
 class DelayPolicy:
@@ -73,7 +61,6 @@ class DelayPolicy:
         self._queue = queue
         self._reader = reader
         self._invalidate = invalidate
-        self._promotes = reader.store.machine.machine_version >= features.PROMOTION
         self._now_ms = 0
         self._timers: list[tuple[int, int]] = []  # heap of (wall time, row id)
         # Each row's valid timer, or _OVERDUE. Entries of `_timers` that differ are obsolete.
@@ -100,9 +87,7 @@ class DelayPolicy:
             self.due_retries.pop(row_id, None)
             return
         # A deferred row needs a timer even for a past time, since only a timer makes it overdue.
-        needs_timer = row.due_at_ms > self._now_ms or (
-            self._needs_timetable(row) and (self._promotes or row_id not in self._timetables)
-        )
+        needs_timer = row.due_at_ms > self._now_ms or _is_deferred(row)
         is_retry = row.due_at_ms and row.history.delivery_count
         if needs_timer:
             self._set_timer(row_id, row.due_at_ms)
@@ -118,12 +103,9 @@ class DelayPolicy:
 
     def eligible(self, row_id: int, row: Waiting) -> int:
         """Returns the bits of the row's records that may be leased."""
-        if not self._needs_timetable(row):
-            return row.bits if row.due_at_ms <= self._now_ms else 0
-        if self._promotes:
+        if _is_deferred(row):
             return 0  # Due records are leased only from the rows to which they are promoted.
-        timetable = self._timetables.get(row_id)
-        return 0 if timetable is None else timetable.passed_bits
+        return row.bits if row.due_at_ms <= self._now_ms else 0
 
     def advance(self, now_ms: int) -> None:
         """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
@@ -135,7 +117,7 @@ class DelayPolicy:
             if self._timer_of.get(row_id) != at_ms:
                 continue
             row = self._queue.waiting.get(row_id)
-            if row is not None and self._needs_timetable(row):
+            if row is not None and _is_deferred(row):
                 self._timer_of[row_id] = _OVERDUE
                 heappush(self._overdue, (row.base_offset, row_id))
             else:
@@ -157,21 +139,12 @@ class DelayPolicy:
                 timetable.advance(self._now_ms, len(self._timetables))
                 next_ms = timetable.next_ms(row)
                 rest_due_ms = next_ms if row.bits & ~timetable.passed_bits else 0
-                if not self._promotes:
-                    self._invalidate(row_id)
-                elif bits := timetable.passed_bits & row.bits:
+                if bits := timetable.passed_bits & row.bits:
                     yield row_id, bits, rest_due_ms
                 del self._timer_of[row_id]
                 if rest_due_ms:
                     self._set_timer(row_id, rest_due_ms)
             heappop(self._overdue)
-
-    def _needs_timetable(self, row: Waiting) -> bool:
-        """Returns whether the row's records may be due later than the row."""
-        if not row.due_at_ms or row.history.delivery_count:
-            return False
-        is_marked_early = row.due_at_ms % TICK_MS != 0  # by `shared_due_ms`
-        return self._promotes or is_marked_early
 
     def _set_timer(self, row_id: int, at_ms: int) -> None:
         """Sets the row's timer, unless it has an earlier one."""

@@ -25,7 +25,6 @@ from functools import partial
 from itertools import groupby, islice, starmap
 from operator import itemgetter
 
-from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.records.compression import COMPRESSED
 from node.base.work.budget import BYTES_PER_US, LEASE_US
@@ -44,7 +43,7 @@ from node.delivery.queue.scheduling.lease_builder import (
 )
 from node.delivery.queue.scheduling.length_limit import LengthLimit, RequeueGrace
 from node.delivery.queue.scheduling.reserve import Reserve
-from node.delivery.queue.scheduling.terms import NO_TERMS, LeaseTerms, priority_range, terms_of
+from node.delivery.queue.scheduling.terms import LeaseTerms, priority_range, terms_of
 from node.delivery.queue.targeting.group_keys import GroupKeys
 from node.delivery.queue.targeting.targeting import Targeting
 from node.log.produce.overflow import Overflow
@@ -306,8 +305,7 @@ class LeaseScheduler:
         """Applies a changed TTL. Returns whether that takes this update, which then leases
         nothing."""
         review = self.backlog.ttl_review
-        machine = self._store.machine
-        if not review or machine.machine_version < features.POLICIES:
+        if not review:
             return False
         if self.backlog.is_indexing_keys or (review.adds_rows and not self._can_promote()):
             return False
@@ -408,9 +406,7 @@ class LeaseScheduler:
         """Returns None unless the records may be leased before the Append is applied."""
         if append.transaction is not None or self.groups.may_be_in(append):
             return None
-        terms = terms_of(append, priority, settings)
-        has_terms = self._store.machine.machine_version >= features.GRANT_TERMS
-        return terms if has_terms or terms == NO_TERMS else None
+        return terms_of(append, priority, settings)
 
     def _grant(
         self, consumers: ConsumerSelector, append: Append, terms: LeaseTerms | None, index: int
@@ -599,7 +595,7 @@ class LeaseScheduler:
         if self._measure_in_background(rules):
             rules = replace(rules, length_bytes_max=None)
             settings = replace(settings, rules=rules)
-        if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
+        if not rules.drops_head:
             return True
         is_known = backlog.is_current(backlog.now_ms)
         is_known = is_known and self._length.sync_from_state(backlog, rules)
@@ -708,8 +704,6 @@ class LeaseScheduler:
         """Returns how many records may expire now, given the room for their dead letters."""
         if not settings.gives_up_expired:
             return sys.maxsize
-        if self._store.machine.machine_version < features.EXPIRY:
-            return 0
         return DEAD_LETTERS_MAX - self._queue.moving_letters
 
     def _lease_ready(self, leases: LeaseBuilder) -> None:

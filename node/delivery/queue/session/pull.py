@@ -19,7 +19,6 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from cluster import features
 from cluster.api import NotLeader, ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.call import HOLD_S, Call, Deadline
@@ -171,7 +170,6 @@ class PullService:
         partitions = requested_partitions(pull.partitions, topic)
         if pull.selector:
             check_selector("selector", pull.selector)
-            await self.router.ensure_cluster_version(features.SELECTORS)
         deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
         answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
@@ -216,11 +214,7 @@ class PullService:
     ) -> own.PullPartitionResponse:
         """Tries the partitions once, unless they are known to be empty, and then waits."""
         # With one partition there is nothing to choose, so the probe would only cost a round trip.
-        request.is_direct = (
-            search.relies_on_reports
-            and len(search.partitions) == 1
-            and self.router.catalog.counters.machine_version >= features.LEASE_OPTIONS
-        )
+        request.is_direct = search.relies_on_reports and len(search.partitions) == 1
         loop = asyncio.get_running_loop()
         subscription_id = search.probe.subscription_id
         # A report on a record that was just stored must have time to arrive.
@@ -253,9 +247,8 @@ class PullService:
         """Returns whether the pull may also wait at the leader. A short lease could expire
         there, and count as an attempt, before the leader releases it."""
         consumer = request.consumer
-        version = self.router.catalog.counters.machine_version
         is_long = consumer.lease_ms >= 2 * COLLECT_S * 1_000
-        return is_long and not consumer.selector and version >= features.GRANT_TERMS
+        return is_long and not consumer.selector
 
     async def _try_once(
         self, search: _Search, request: own.PullPartitionRequest
