@@ -236,11 +236,7 @@ def _ordinary_features(record: records_pb2.Record, limits: BatchLimits) -> int |
 
 
 def ingest_steps(
-    batch: bytes | memoryview,
-    limits: BatchLimits,
-    *,
-    has_producer: bool,
-    allows_protocol_data: bool = True,
+    batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool
 ) -> Steps[Ingested]:
     """Does what `ingest` does, and yields the microseconds of each step of a costly batch."""
     merged, text = yield from _opened(batch)
@@ -250,7 +246,7 @@ def ingest_steps(
     append = c.Append(c.UNSTAMPED, batch, count, producer_state=state, features=features)
     if merged.HasField("compressed"):
         limits = limits.when_compressed()
-    check = _RecordCheck(append, limits, allows_protocol_data)
+    check = _RecordCheck(append, limits)
     records = merged.records
     opaque = partial(_opaque_records, batch)
     if merged.HasField("compressed"):
@@ -362,7 +358,6 @@ class _RecordCheck:
 
     append: c.Append
     limits: BatchLimits
-    allows_protocol_data: bool
     dedup_ids: list[bytes] = field(default_factory=list)
     count: int = 0
     header_count: int = 0
@@ -386,9 +381,6 @@ class _RecordCheck:
         content.ClearField("timestamp_ms")  # what plain records have is not measured below
         content.ClearField("key")
         has_protocol_data = any(content.protocol_data)
-        if has_protocol_data and not self.allows_protocol_data:
-            problem = "protocol_data needs machine version 7 on all nodes"
-            raise _not_enabled("protocol_data", problem)
         content.ClearField("protocol_data")
         dedup_ids: Sequence[bytes] = ()
         if content.headers or content.ByteSize():  # Plain records have nothing else.

@@ -13,13 +13,11 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from cluster import features
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
 from node.partition import commands
-from node.partition.append_parts import dedup_ranges
 from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.store.metadata.topics.model import Topic
@@ -28,9 +26,6 @@ from node.store.replica import codec
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2 as pb
-
-# Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
-_DIVIDED_RECORDS_MAX = 1_000
 
 
 class State(IntEnum):
@@ -106,11 +101,9 @@ class ProducedBatch:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
         self.state = state
 
-    def check_at_once(self, machine_version: int) -> bool:
+    def check_at_once(self) -> bool:
         """Sets `append` without the cost of `check`, if the batch is already validated or has one
         plain record. Returns False if `check` is needed, as it is for any dedup id."""
-        if machine_version < features.PROTOCOLS:
-            return False
         settings = settings_of(self.topic)
         ingested = self.ingested or ingest_lone(self.batch, settings.limits)
         if ingested is None:
@@ -121,32 +114,25 @@ class ProducedBatch:
         self._set_append(whole, settings)
         return True
 
-    def check(self, machine_version: int) -> Steps[list[range]]:
+    def check(self) -> Steps[list[range]]:
         """Validates the batch and sets `append`. If one command cannot store the batch, returns the
         record positions of each part instead. Raises BatchRefused."""
-        allows_protocol_data = machine_version >= features.PROTOCOLS
-        if self.ingested is not None and allows_protocol_data:
+        if self.ingested is not None:
             whole, ids = self.ingested
         else:
             whole, ids = yield from ingest_steps(
-                self.batch,
-                settings_of(self.topic).limits,
-                has_producer=self.producer is not None,
-                allows_protocol_data=allows_protocol_data,
+                self.batch, settings_of(self.topic).limits, has_producer=self.producer is not None
             )
             self._check_ids(whole, ids)
         count = whole.record_count
-        allows_many_ids = machine_version >= features.SHARED_DEDUP
         if self.transaction is not None:
             if any(ids):  # The id of an aborted record would suppress its retry.
                 text = "records in a transaction cannot have a dedup_id"
                 raise BatchRefused(commands.Reason.BAD_REQUEST, text)
         elif count > 1 and any(ids):
-            step = COMMAND_RECORDS_MAX if allows_many_ids else _DIVIDED_RECORDS_MAX
+            step = COMMAND_RECORDS_MAX
             if count > step:
                 return [range(first, min(first + step, count)) for first in range(0, count, step)]
-            if not allows_many_ids:
-                return list(dedup_ranges(ids))
             whole.dedup_ids = tuple(ids)
             if whole.features & COMPRESSED:  # Readers cut the skipped records out.
                 whole.batch = decompressed(bytes(whole.batch))

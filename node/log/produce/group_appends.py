@@ -17,7 +17,6 @@ from functools import partial
 from operator import attrgetter
 from typing import cast
 
-from cluster import features
 from cluster.api import NotLeader, Throttled
 from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
@@ -125,9 +124,6 @@ class GroupAppender:
         self._serving.add(key)
         begun_at = asyncio.get_running_loop().time()
         try:
-            await self._router.ensure_cluster_version(features.PARKED_APPENDS)
-            if self._catalog.counters.machine_version >= features.BATCH_REFERENCES:
-                await self._router.ensure_machine_version(host, features.BATCH_REFERENCES)
             copies = await self._valid_copies(host, request)
             await self._prepare(host, term, copies)
             copies = [copy for copy in copies if copy.command is not None]
@@ -190,10 +186,9 @@ class GroupAppender:
             finished=lambda: None,
             begun_at=0.0,
         )
-        version = self._catalog.counters.machine_version
         try:
-            if not batch.check_at_once(version):
-                await in_turns(batch.check(version))
+            if not batch.check_at_once():
+                await in_turns(batch.check())
         except BatchRefused:
             return None
         if batch.append is None or not all(batch.append.dedup_ids):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from itertools import count
 
-from cluster import features
 from cluster.api import ControllerUnavailable
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -32,14 +31,13 @@ class GroupRequests:
 
     def host_of(self, topic: Topic) -> int:
         """Returns the shared group that takes copies for the topic, or 0 if there is none."""
-        if not topic.is_shared or self._catalog.counters.machine_version < features.PARKED_APPENDS:
+        if not topic.is_shared:
             return 0
         return self._catalog.host_of(topic.group_ids[0])
 
     def stores_once(self, batch_bytes: int) -> bool:
         """Returns whether the copies of such a batch in one request share their storage."""
-        is_large = batch_bytes >= retained_entries.REFERENCED_BYTES_MIN
-        return is_large and self._catalog.counters.machine_version >= features.BATCH_REFERENCES
+        return batch_bytes >= retained_entries.REFERENCED_BYTES_MIN
 
     def copies_max(self, batch_bytes: int) -> int:
         """Returns how many topics a request with one batch may name."""

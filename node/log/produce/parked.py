@@ -55,7 +55,7 @@ class ParkedAppends:
     def host(self, group_id: int) -> LocalReplica | None:
         """Returns the shared group of a parked instance that is led here."""
         host = self._instances.host(group_id)
-        if host is None or self._catalog.counters.machine_version < features.PARKED_APPENDS:
+        if host is None:
             return None
         assert isinstance(host.store, SharedStore)
         is_parked = host.store.is_parked(topic_of_instance(group_id))

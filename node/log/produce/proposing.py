@@ -59,14 +59,10 @@ def propose_batch(
         return _memory_refusal(node).error
     if node.engine.pressure >= 1.0:
         return Delay.BUSY  # The budgets fill up meanwhile, which slows the producers.
-    if batch.append is None and batch.paced_check is None:
-        # An older node could lead the partition later, and could not dead-letter the record.
-        version = max(
-            node.router.catalog.counters.machine_version, local.store.machine.machine_version
-        )
-        if not batch.check_at_once(version):
-            batch.paced_check = PacedCheck()
-            node.pace(_validate(batch, batch.paced_check, version, resume))
+    is_unchecked = batch.append is None and batch.paced_check is None
+    if is_unchecked and not batch.check_at_once():
+        batch.paced_check = PacedCheck()
+        node.pace(_validate(batch, batch.paced_check, resume))
     check = batch.paced_check
     if check is not None:
         if check.state is not CheckState.DONE:
@@ -98,11 +94,9 @@ def _memory_refusal(node: SendContext) -> RequestRefused:
     return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS, limit=limit)
 
 
-def _validate(
-    batch: ProducedBatch, check: PacedCheck, version: int, resume: Callable[[], None]
-) -> Steps[None]:
+def _validate(batch: ProducedBatch, check: PacedCheck, resume: Callable[[], None]) -> Steps[None]:
     try:
-        index_ranges = yield from batch.check(version)
+        index_ranges = yield from batch.check()
         if index_ranges:
             data = yield from divide(batch.batch, index_ranges)
             check.obstacle = BatchParts(index_ranges, data)

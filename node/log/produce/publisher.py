@@ -15,7 +15,6 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroup
@@ -122,7 +121,6 @@ class BatchingPublisher:
         if self._gate.is_closed:
             raise no_room("this node is at its memory_limit")
         deadline = Deadline.of(call)
-        await self._router.ensure_cluster_version(features.PROTOCOLS)
         topic = await self._router.topic(name, topic_id, deadline)
         if user := call.restricted_user:
             self.shares.take(user, _held_bytes(encoded))
@@ -186,8 +184,7 @@ class BatchingPublisher:
     ) -> None:
         """Queues serialized records after those of earlier calls.
 
-        It never refuses for lack of room, so the caller must wait for `room` first. The cluster
-        must have features.PROTOCOLS.
+        It never refuses for lack of room, so the caller must wait for `room` first.
 
         - `done` receives the outcomes in a later iteration of the event loop, by `answer_by`.
         - `has_dedup_ids` applies to all records or to none.

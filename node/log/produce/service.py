@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
 from node.base.config import default_of
@@ -118,7 +117,6 @@ class ProduceService:
         loop = asyncio.get_running_loop()
         if transaction is not None:
             assert received.request.producer.sequence_rules, "a transaction without sequence rules"
-            await self._router.ensure_cluster_version(features.TRANSACTIONS)
             received.request.producer.transaction = codec.encode_transaction(transaction)
         begun_at = loop.time()
         size = len(received.batch or b"")
@@ -150,7 +148,6 @@ class ProduceService:
     ) -> wire.ProduceResponse:
         """Stores a batch in a transaction. A repeat with the same `batch_number` gets the original
         answer. With `commits`, it also commits the transaction here. Raises RequestRefused."""
-        await self._router.ensure_cluster_version(features.TRANSACTIONS)
         refuse_oversized(len(batch), topic)
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
