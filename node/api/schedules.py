@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from cluster import features
 from node.api.access import schedule_rights as rights
 from node.api.access.admission import Admission
 from node.api.access.authors import author_of
@@ -51,11 +50,6 @@ class ScheduleApi:
         self.create_schedule = admission.change("CreateSchedule", self._create, self._create_rule)
         self.list_schedules = admission.query("ListSchedules", self._list, AUTHENTICATED)
         self.cancel_schedule = admission.change("CancelSchedule", self._cancel, AUTHENTICATED)
-
-    @property
-    def is_available(self) -> bool:
-        """Whether all nodes support schedules."""
-        return self._admission.catalog.counters.machine_version >= features.SCHEDULES
 
     def pending(self, session: str) -> PendingSchedules:
         """Returns the schedules of the transaction that `commit_buffered` will run in `session`."""

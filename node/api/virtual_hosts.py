@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from operator import attrgetter
 from weakref import WeakValueDictionary
 
-from cluster import features
 from node.api.access.admission import Admission
 from node.api.access.rules import ADMIN_CLUSTER, AUTHENTICATED
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
@@ -25,7 +24,6 @@ from node.store.metadata.objects.access import CatalogObjects, not_known
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import POLICY_KINDS, VIRTUAL_HOST_KIND
 from node.store.metadata.objects.virtual_hosts import host_in_force, host_key, host_of, host_row
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
 from node.v1 import virtual_hosts_pb2 as pb
 from node.v1.virtual_hosts_pb2 import VirtualHost
@@ -38,7 +36,6 @@ _HOSTS_PER_PAGE = 100  # One can have tens of kilobytes of tags.
 class VirtualHostApi:
     """Changes need `admin` on the cluster. Any right in a namespace shows its settings."""
 
-    _router: PartitionRouter
     _objects: CatalogObjects
     _spread: Callable[[], Awaitable[None]]  # waits for other nodes to see a change of the catalog
     _count_connections: Callable[[str], Awaitable[int]]  # of AMQP in a namespace, on all nodes
@@ -148,7 +145,6 @@ class VirtualHostApi:
             value = host.SerializeToString()
             return PutObject.over(row, VIRTUAL_HOST_KIND, host_key(namespace), value, request_id)
 
-        await self._router.ensure_cluster_version(features.VIRTUAL_HOSTS)
         await self._objects.write(make, Deadline.of(context))
         await self._spread()
         return pb.PutVirtualHostResponse()

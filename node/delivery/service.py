@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager
 from functools import partial
 from weakref import WeakValueDictionary
 
-from cluster import features
 from cluster.api import PeerCalls, Platform
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
@@ -151,8 +150,6 @@ class ConsumeService:
             now_ms=self._wall_ms(),
             random=self._random,
         )
-        if opened.selector:
-            await self._router.ensure_cluster_version(features.SELECTORS)
         stream = self._new_stream(request, call, send)
         self._counters.consume_streams_now += 1
         try:
@@ -182,9 +179,6 @@ class ConsumeService:
         self, names: pb.AckRequest, kind: ConsumerKind
     ) -> tuple[Topic, own.OpenConsumer]:
         """Describes a new session that the consumers of protocol adapters share on this node."""
-        is_selective = kind.role is SessionRole.TAKEOVER or kind.selector
-        version = features.SELECTORS if is_selective else features.DECLARED_QUEUES
-        await self._router.ensure_cluster_version(version)
         topic, _ = await self._find_subscription(names, Deadline(HOLD_S))
         if kind.selector:
             check_selector("open.selector", kind.selector)
@@ -286,9 +280,8 @@ class ConsumeService:
         session_id = request.session_id or new_session_id(self._random)
         return await self._pulling.pull(topic, subscription, request, session_id, call)
 
-    async def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
+    def fetcher(self, caller: str, consumer_name: str) -> QueueFetcher:
         """Returns what leases and settles records for one member of a Kafka share group."""
-        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
         return self._new_fetcher(caller, new_session_id(self._random)[:12], consumer_name)
 
     # --- lookups ---------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
-from cluster import features
 from cluster.api import Group, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.timing import every
@@ -114,7 +113,7 @@ class KeyCompactor:
         machine = local.store.machine
         if settings is None or not settings.compaction or not local.group.is_leader:
             return None
-        if machine.machine_version < features.COMPACTION or not local.store.leader_term:
+        if not local.store.leader_term:
             return None
         # The machine cannot protect the records of a queue that it does not know yet.
         queues = self.catalog.queues_of(local.topic)

@@ -19,10 +19,9 @@ from dataclasses import KW_ONLY, dataclass
 from itertools import filterfalse
 from math import ceil, inf
 
-from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
-from node.log.queue_opening import accounts_version, due_opening, due_shared_expiries
+from node.log.queue_opening import due_opening, due_shared_expiries
 from node.partition.commands import Command, MirroredStamp, Promote
 from node.partition.mirrors.table import Role
 from node.store.metadata.catalog import TopicCatalog
@@ -170,7 +169,6 @@ class LeaderMaintenance:
         if is_dedicated:
             self._propose(local, store.due_machine_version(self.catalog.counters.machine_version))
         else:
-            self.upgrade_instance(local.group_id)
             for queue in store.machine.queues:
                 if queue.waiting:
                     self._propose(local, due_shared_expiries(self.catalog, local, queue))
@@ -202,19 +200,6 @@ class LeaderMaintenance:
         findings.quiet_state = self._state(local)
         findings.has_proposed = False
         findings.quiet_until = asyncio.get_running_loop().time() + quiet_ms / 1000
-
-    def upgrade_instance(self, group_id: int) -> None:
-        """Starts the accounts of an instance that is led here, before it removes anything.
-
-        Other versions are left to the features that need them, since each would cost an entry.
-        """
-        local = self.replicas.instances.get(group_id)
-        if local is None or local.store.machine.machine_version >= accounts_version(self.catalog):
-            return
-        machine = local.store.machine
-        is_served = local.group.is_leader and not self.catalog.is_passive(local.topic)
-        if is_served and (len(machine.queues) or machine.positions.count or machine.first_offset):
-            self._propose(local, local.store.due_machine_version(features.ACCOUNTS))
 
     def time_to_work_ms(self, local: LocalReplica) -> float:
         """Proposes what is due in an instance, and returns for how long it may then be unloaded.

@@ -12,7 +12,6 @@ from functools import partial
 from cluster.api import Cluster, Group
 from node.base.records.batches import cut
 from node.base.rpc.errors import RequestRefused
-from node.log.queue_opening import accounts_version
 from node.log.read.held_back import await_transactions, removal_blocked
 from node.log.read.offsets import out_of_range
 from node.log.redis_streams.index import shown_id
@@ -153,7 +152,6 @@ class PartitionViews:
         store = local.store
         end = request.before[0].offset
         await local.group.read_index()  # A new leader may not have applied all records yet.
-        await self._router.ensure_machine_version(local, accounts_version(self._router.catalog))
         if not await await_transactions(store, lambda: store.machine.stable_offset < end):
             raise removal_blocked(store.machine)
         trim = Trim(store.stamp(), end, is_purge=True)

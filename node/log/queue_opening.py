@@ -13,11 +13,9 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 
 from cluster import features
-from node.base.rpc.errors import RequestRefused
 from node.partition.commands import OpenQueue, SetMachineVersion
 from node.partition.queues.queue import Queue
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Subscription, SubscriptionKind
 from node.store.replica.local import LocalReplica
 from node.v1.objects_pb2 import QueueDefinition
@@ -33,8 +31,7 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
     if catalog.count_subscriptions(SubscriptionKind.QUEUE, local.topic) <= len(machine.queues):
         return None
     topic = catalog.topic(local.topic)
-    is_enabled = machine.machine_version >= features.MANY_QUEUES
-    if topic is None or catalog.is_passive(topic.number) or not is_enabled:
+    if topic is None or catalog.is_passive(topic.number):
         return None
     for row in catalog.queues_of(local.topic):
         is_open = machine.queues.get(row.subscription_id) is not None
@@ -45,15 +42,8 @@ def due_opening(catalog: TopicCatalog, local: LocalReplica) -> OpenQueue | None:
         is_first = start == "earliest" and not machine.queues.changes
         if is_first or (start not in ("offset", "time_ms") and _is_marked(catalog, row)):
             position = machine.first_offset if start == "earliest" else machine.stable_offset
-            stamp = local.store.stamp()
-            version = accounts_version(catalog)
-            return OpenQueue(stamp, row.subscription_id, position, machine_version=version)
+            return OpenQueue(local.store.stamp(), row.subscription_id, position)
     return None
-
-
-def accounts_version(catalog: TopicCatalog) -> int:
-    """Returns the machine version that accounts need, or 0 while the cluster is below it."""
-    return features.ACCOUNTS if catalog.counters.machine_version >= features.ACCOUNTS else 0
 
 
 def due_shared_expiries(
@@ -68,12 +58,6 @@ def due_shared_expiries(
     has_ttls = any(row.history.expires_at_ms for row in islice(reversed(rows), _FEW_ROWS + 1))
     is_due = len(rows) > (_FEW_ROWS if has_ttls else _MANY_ROWS)
     return local.store.due_machine_version(version) if is_due else None
-
-
-async def await_accounts(router: PartitionRouter, local: LocalReplica) -> None:
-    """Lets the first report on a queue that was parked during the upgrade include its account."""
-    with suppress(RequestRefused):  # The report must not depend on a write.
-        await router.ensure_machine_version(local, accounts_version(router.catalog))
 
 
 def _is_marked(catalog: TopicCatalog, row: Subscription) -> bool:

@@ -15,7 +15,6 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import filterfalse
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
@@ -94,12 +93,11 @@ class AdminTopics:
         refuse_unknown_fields(config, "config")
         _refuse_violations(violations(config, feature_level_max=self._feature_level))
         await self.access.current(deadline)
-        await self._ensure_version(config)
         catalog = self.access.catalog
         topic = catalog.topic_by_name(name)
         created_id = ""
         if topic is None:
-            await self.tiering.check_limits(None, config, "config")
+            self.tiering.check_limits(None, config, "config")
             if request.validate_only:
                 return pb.CreateTopicResponse(topic=self._preview(make()))
             created_id = await self._create(make, deadline)
@@ -113,15 +111,6 @@ class AdminTopics:
         if not request.validate_only:
             await self._await_leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
-
-    async def _ensure_version(self, config: pb.TopicConfig) -> None:
-        """Older nodes would ignore these settings. Raises RequestRefused."""
-        if config.retention_keeps_backlog:
-            await self.router.ensure_cluster_version(features.KEPT_BACKLOG)
-        if config.compaction:
-            await self.router.ensure_cluster_version(features.COMPACTION)
-        if config.placement == pb.PLACEMENT_SHARED:
-            await self.router.ensure_cluster_version(features.SHARED_GROUPS)
 
     async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
         """Returns the new topic's id, or "" if it exists. The caller then compares the settings."""
@@ -203,11 +192,10 @@ class AdminTopics:
         name = _managed_name(request.name)
         topic_id = _requested_topic_id(request)
         await self.access.current(deadline)
-        await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
         await self.tiering.check_change(topic, command.settings, deadline)
         if partitions > topic.partitions:
-            await self.growth.check(
+            self.growth.check(
                 replace(topic, replication_factor=command.replication_factor), partitions
             )
         if _needs_own_group(topic, command, partitions, request):
@@ -233,7 +221,6 @@ class AdminTopics:
         )
 
     async def _activate(self, topic: Topic, deadline: Deadline) -> None:
-        await self.router.ensure_cluster_version(features.CONFINED_COPIES)
         command = t.ActivateTopic(topic_id=topic.topic_id)
         await self.access.command(lambda: command, c.Done, deadline)
 

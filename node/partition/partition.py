@@ -163,9 +163,14 @@ class Partition:
         unstable_gaps, _ = self.compacted.above(self.stable_offset)
         return self.stable_offset - self.accounts.unused_offsets + unstable_gaps
 
+    @property
+    def has_accounts(self) -> bool:
+        """False in a mirror's copy or a parked instance that an earlier release has left."""
+        return self.machine_version >= features.ACCOUNTS
+
     def count_unused(self, offsets: int) -> None:
         """Notes offsets that will never have a stable record."""
-        if self.machine_version >= features.ACCOUNTS:
+        if self.has_accounts:
             self.accounts.unused_offsets += offsets
 
     @property

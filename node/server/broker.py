@@ -128,7 +128,6 @@ class Broker:
             self.replicas, catalog, damaged=self._repair, interval_ms=options.retention_interval_ms
         )
         self.router.instances.rests.append(self.maintenance.time_to_work_ms)
-        self.router.instances.led_watchers.append(self.maintenance.upgrade_instance)
         self.router.instances.led_watchers.append(self._corrector.check)
         # These two register their own callbacks, so no reference is needed.
         SharedReconcilers(cluster, catalog, self.replicas, self.router.instances, self._tasks)

@@ -227,7 +227,7 @@ class Services:
             is_leased=self._barrier.is_current,
             guard=lambda: self._recorder,
         )
-        self._objects = CatalogObjects(router, self._access, self._random)
+        self._objects = CatalogObjects(self._access, self._random)
         self._events = EventLog(cluster, router, counters, self._tasks)
         self._window = FanOutWindow(lambda group_id: router.leadership(group_id) is not None)
         self._build_access_control()
@@ -378,7 +378,7 @@ class Services:
         node_id = self._cluster.node_id
         endpoints = self._options.protocol_endpoints
         self._tasks.start(advertise(self._objects, node_id, endpoints), name="endpoints")
-        tiering = TieringChecks(self._router, self._offsets, has_store=self._has_remote_store)
+        tiering = TieringChecks(self._offsets, has_store=self._has_remote_store)
         self._admin = AdminService(
             self._cluster,
             self._router,
@@ -577,7 +577,7 @@ class Services:
         transactions = TransactionApi(
             self._transactions, routing, self._consuming, admission, usage
         )
-        security = SecurityAdmin(router, access, usage, self.mqtt.sessions.users)
+        security = SecurityAdmin(access, usage, self.mqtt.sessions.users)
         security_api = SecurityApi(security, admission)
         schedules = self._new_schedule_api()
         policies = self._new_policy_api()
@@ -665,7 +665,7 @@ class Services:
         return (
             GroupApi(coordinator, admission),
             ShareGroupApi(coordinator, admission, offsets, opener),
-            GroupConfigApi(GroupConfigChanges(router, self._objects, queues), admission),
+            GroupConfigApi(GroupConfigChanges(self._objects, queues), admission),
         )
 
     def _new_channel_api(self) -> ChannelApi:
@@ -720,9 +720,7 @@ class Services:
 
     def _new_virtual_host_api(self, connections: ConnectionApi) -> VirtualHostApi:
         spread = self._barrier.spread
-        return VirtualHostApi(
-            self._router, self._objects, spread, connections.count_amqp, self._admission
-        )
+        return VirtualHostApi(self._objects, spread, connections.count_amqp, self._admission)
 
     def _new_connection_api(self) -> ConnectionApi:
         cluster = self._cluster

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hmac
 
-from cluster import features
 from node.api.access.admission import Admission
 from node.api.access.rules import denied
 from node.api.auth.options import AuthMode
@@ -38,12 +37,10 @@ class ProducerOwnership:
     ) -> pb.OpenProducerResponse:
         if context.authorizer is None:
             return await self._service.open_producer(request, context)
-        # Nodes of earlier versions would apply the command without its owner.
-        records_owner = self._catalog.counters.machine_version >= features.SECURITY
         response = await self._service.open_producer(
             request,
             context,
-            owner=context.principal.name if records_owner else "",
+            owner=context.principal.name,
             takes_over=_administers(context.qualify(request.name), context),
         )
         if not request.HasField("name"):

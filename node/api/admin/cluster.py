@@ -16,7 +16,6 @@ from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, Leadership, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from cluster.worker_names import name_workers
@@ -69,7 +68,7 @@ class AdminCluster:
     counters: NodeCounters
 
     def __post_init__(self) -> None:
-        self.transfers = AdminTransfers(self.cluster, self.router, self.access)
+        self.transfers = AdminTransfers(self.cluster, self.access)
         self.cluster.calls.serve(_DELETE, self._delete_here)
         self.cluster.calls.serve(_CLUSTER_VIEW, lambda _: self._view(Deadline(_ELECTION_S)))
         self.cluster.calls.serve(_NODE_REPORT, lambda _: self._own_report())
@@ -313,7 +312,6 @@ class AdminCluster:
     async def own_remote_store(
         self, request: pb.OwnRemoteStoreRequest, call: Call
     ) -> pb.OwnRemoteStoreResponse:
-        await self.router.ensure_cluster_version(features.REMOTE_OWNERS)
         calls = self.cluster.calls
         try:
             response = await calls.ask_member(self.cluster.node_id, TAKE_OWNERSHIP, request, HOLD_S)

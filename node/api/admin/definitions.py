@@ -7,18 +7,17 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from node.api.admin.partitions import AdminPartitions
 from node.api.admin.placement import AdminPlacement
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Call, Deadline
-from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.rpc.errors import RequestRefused
 from node.log.topics import AdminTopics
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.former_queues import with_former_queue
-from node.store.metadata.partition_router import PartitionRouter, full_name
+from node.store.metadata.partition_router import full_name
 from node.store.metadata.topics import commands as t
-from node.store.metadata.topics.kafka_configs import uses_append_time, with_kafka_configs
+from node.store.metadata.topics.kafka_configs import with_kafka_configs
 from node.store.metadata.topics.model import SETTINGS_BYTES_MAX, Topic
 from node.v1 import definitions_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -26,13 +25,8 @@ from quorumq.v1 import admin_pb2 as pb
 
 @dataclass(eq=False, repr=False)
 class TopicDefinitions:
-    """Extends the catalog commands of AdminTopics with what Kafka and Redis clients define.
+    """Extends the catalog commands of AdminTopics with what Kafka and Redis clients define."""
 
-    While the cluster has older nodes, Kafka configs take effect as topic settings, but are not
-    stored in their original form.
-    """
-
-    router: PartitionRouter
     access: CatalogAccess
     topics: AdminTopics
     placement: AdminPlacement
@@ -42,7 +36,6 @@ class TopicDefinitions:
         self, request: own.DefineTopicRequest, call: Call
     ) -> pb.CreateTopicResponse:
         await self.access.current(Deadline.of(call))
-        configs = await self._storable(request.kafka_configs)
 
         def amend(command: t.CreateTopic) -> t.CreateTopic:
             if request.assignments:
@@ -54,7 +47,7 @@ class TopicDefinitions:
             settings = command.settings
             if request.former_queue.name:
                 settings = with_former_queue(settings, request.former_queue)
-            return replace(command, settings=_settings(settings, configs))
+            return replace(command, settings=_settings(settings, request.kafka_configs))
 
         create = pb.CreateTopicRequest(
             name=request.name, config=request.config, validate_only=request.validate_only
@@ -65,7 +58,6 @@ class TopicDefinitions:
 
     async def define_stream(self, request: own.DefineStreamRequest, call: Call) -> Empty:
         """Creates a Redis stream. Raises RequestRefused ALREADY_EXISTS if the name is taken."""
-        await self.ensure_streams()
         name = full_name(request.name)
         key_field = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
         config = pb.TopicConfig(record_bytes_max=BYTES_LIMIT)  # Redis accepts even more.
@@ -78,13 +70,7 @@ class TopicDefinitions:
         await self.access.create(make, t.TopicCreated, Deadline.of(call))
         return Empty()
 
-    async def ensure_streams(self) -> None:
-        await self.router.ensure_cluster_version(features.REDIS_STREAMS)
-
     async def configure_topic(self, request: own.ConfigureTopicRequest, call: Call) -> Empty:
-        if request.config.compaction:
-            await self.router.ensure_cluster_version(features.COMPACTION)
-        configs = await self._storable(request.kafka_configs)
         alter = pb.AlterTopicRequest(
             config=request.config,
             update_mask=request.update_mask,
@@ -97,7 +83,7 @@ class TopicDefinitions:
                 text = f"the settings of {topic.name} were changed at the same time"
                 raise RequestRefused("OPERATION_CONFLICT", text, retriable=True)
             _, command = self.topics.alter_command(topic.name, topic.topic_id, alter)
-            return replace(command, settings=_settings(command.settings, configs))
+            return replace(command, settings=_settings(command.settings, request.kafka_configs))
 
         deadline = Deadline.of(call)
         await self.topics.prepare_alteration(request.name, request.topic_id, alter, deadline)
@@ -115,16 +101,6 @@ class TopicDefinitions:
                 topic=topic.name, topic_id=topic.topic_id, before=ends
             )
             await self.partitions.delete_records(request, call)
-
-    async def _storable(self, configs: Sequence[own.KafkaConfig]) -> Sequence[own.KafkaConfig]:
-        """Returns the configs, or none while some node is too old to store them."""
-        if uses_append_time(configs):
-            await self.router.ensure_cluster_version(features.APPEND_TIMESTAMPS)
-        if configs:
-            with ignoring("FEATURE_NOT_ENABLED"):
-                await self.router.ensure_cluster_version(features.KAFKA_CONFIGS)
-                return configs
-        return ()
 
 
 def _settings(settings: bytes, configs: Sequence[own.KafkaConfig]) -> bytes:

@@ -13,11 +13,9 @@ from dataclasses import dataclass
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
-from cluster.api import Cluster, PeerError, peer_method
+from cluster.api import Cluster, peer_method
 from cluster.controller import commands as c
 from cluster.controller.model import (
-    Member,
     OperationKind,
 )
 from node.api.admin.dead_letter_summary import DeadLetterSummaries
@@ -25,7 +23,6 @@ from node.api.admin.operations import AdminOperations
 from node.api.admin.scans import OFFSET_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
-from node.base.rpc.fan_out import ask_each
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.work.runners import PacedItems
 from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments, is_move
@@ -41,7 +38,6 @@ from quorumq.v1 import admin_pb2 as pb
 
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
 _KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
-_PROBE_TIMEOUT_S = 0.5
 _COUNT_TIMEOUT_S = 2.0
 _TOPICS_PER_TURN = 50
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
@@ -122,26 +118,7 @@ class AdminRedrives:
         for record in selection.records:
             self.router.group_id(topic, record.partition)  # raises if there is no such partition
             check_within("selection.records.offset", record.offset, 0, OFFSET_MAX)
-        await ask_each(self.access.catalog.members(), self._check_knows_selections)
         return topic
-
-    async def _check_knows_selections(self, member: Member) -> None:
-        """Rejects a selection during an upgrade. For nodes that are down, see selection.py."""
-        node_id = member.node_id
-        if node_id == self.cluster.node_id or not self.cluster.is_alive(node_id):
-            return
-        try:
-            await self.cluster.calls.ask(
-                node_id, _KNOWS_SELECTIONS, Empty(), timeout_s=_PROBE_TIMEOUT_S
-            )
-        except PeerError as error:
-            if error.code == "UNIMPLEMENTED":
-                raise RequestRefused(
-                    "FEATURE_NOT_ENABLED",
-                    f"node {node_id} runs an older version that cannot redrive a selection:"
-                    " upgrade it, then try again",
-                    feature="redrive_selection",
-                ) from error
 
     async def _prepare_move(
         self, topic: Topic, wanted: pb.RedriveRequest, deadline: Deadline
@@ -152,7 +129,6 @@ class AdminRedrives:
             raise bad_request("destination_topic", "and destination_subscription go together")
         if not is_move(wanted):
             return 0
-        await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
         wanted.allowed_topics[:] = map(full_name, list(wanted.allowed_topics))
         if wanted.destination_topic:
             wanted.destination_topic = full_name(wanted.destination_topic)
@@ -231,5 +207,5 @@ def _stored_bytes(name: str) -> int:
 
 
 async def _confirm(request: Empty) -> Empty:
-    """Answers _KNOWS_SELECTIONS. An older node lacks the method, and answers UNIMPLEMENTED."""
+    """Answers _KNOWS_SELECTIONS. Nodes of 0.5.0 and 0.6.0 ask it before they start a selection."""
     return request

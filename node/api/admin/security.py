@@ -8,7 +8,6 @@ from typing import TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import (
     ADMIN_CLUSTER,
@@ -147,10 +146,6 @@ class SecurityApi:
             user.name: {note.key: note.values for note in user.notes}
             async for user in PacedItems(chosen, _USERS_PER_TURN)
         }
-
-    async def ensure_user_notes(self) -> None:
-        """Raises RequestRefused FEATURE_NOT_ENABLED while the cluster has older nodes."""
-        await self._service.router.ensure_cluster_version(features.VIRTUAL_HOSTS)
 
     async def set_user_note(
         self, user: str, key: str, values: Sequence[str], context: RequestContext

@@ -83,9 +83,7 @@ class AdminService:
         self.redrives = AdminRedrives(cluster, router, access, subscription_views, self.operations)
         self.partitions = AdminPartitions(cluster, router, access, offsets, views)
         self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
-        self.definitions = TopicDefinitions(
-            router, access, self.topics, self.placement, self.partitions
-        )
+        self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)
         self.leaders = AdminLeaders(cluster, router, access, views)
         self.subscriptions = AdminSubscriptions(
             access=access, router=router, offsets=offsets, views=subscription_views

@@ -253,9 +253,7 @@ class AdminStatistics:
         try:
             return await self.cluster.calls.ask_member(node_id, _COUNTERS, Empty(), NODE_TIMEOUT_S)
         except PeerError as error:
-            is_older = error.code == "UNIMPLEMENTED"
-            message = "runs an older version without statistics" if is_older else str(error)
-            return pb.UnreachableNode(node_id=node_id, message=message)
+            return pb.UnreachableNode(node_id=node_id, message=str(error))
 
     async def own_counters(self) -> pb.NodeStatistics:
         counters = self.counters

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from heapq import nlargest
 
-from cluster import features
 from cluster.api import Cluster, TransferKind, TransferProgress
 from cluster.controller.model import CatalogGroup, OperationKind
 from node.base.rpc.call import Call, Deadline
@@ -20,7 +19,6 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import ALL_NODES, NODE_KIND
-from node.store.metadata.partition_router import PartitionRouter
 from node.v1.objects_pb2 import NodeDefinition
 from quorumq.v1 import admin_pb2 as pb
 
@@ -39,11 +37,10 @@ _KINDS = {
 class AdminTransfers:
     """Stores the limit in the catalog, and keeps this node's limit equal to it."""
 
-    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
+    def __init__(self, cluster: Cluster, access: CatalogAccess) -> None:
         self._cluster = cluster
-        self._router = router
         self._catalog = access.catalog
-        self._objects = CatalogObjects(router, access, cluster.platform.random)
+        self._objects = CatalogObjects(access, cluster.platform.random)
         cluster.on_change(lambda _changes: self._apply_limit())
         self._apply_limit()
 
@@ -54,7 +51,6 @@ class AdminTransfers:
         limit = request.bytes_per_s if request.HasField("bytes_per_s") else None
         if limit and not TRANSFER_BYTES_PER_S_MIN <= limit <= _BYTES_PER_S_MAX:
             raise bad_request("bytes_per_s", f"{limit} is neither 0 nor within 64 KiB to 1 PiB")
-        await self._router.ensure_cluster_version(features.TIERING)
         value = NodeDefinition(transfer_bytes_per_s=limit).SerializeToString()
 
         def put(request_id: int) -> PutObject:
@@ -71,17 +67,13 @@ class AdminTransfers:
         return stored.transfer_bytes_per_s if stored.HasField("transfer_bytes_per_s") else None
 
     def _apply_limit(self) -> None:
-        """Gives this worker an equal part of the node's limit.
-
-        No limit applies during an upgrade: an older leader does not report its appends, so a
-        catch-up that is limited below their rate would never finish.
-        """
+        """Gives this worker an equal part of the node's limit."""
         catalog = self._catalog
         cluster = self._cluster
         limit = self._stored_limit()
         if limit is None:
             limit = cluster.host.options.transfer_bytes_per_s
-        if limit and catalog.counters.machine_version >= features.TIERING:
+        if limit:
             workers = len(catalog.workers_of(catalog.machine_of(cluster.node_id))) or 1
             cluster.host.transfers.set_limit(max(limit, TRANSFER_BYTES_PER_S_MIN) // workers)
         else:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
 from node.api.auth import messages, scram
 from node.api.auth.access_keys import new_access_key
@@ -20,11 +19,9 @@ from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.paging import page
 from node.messaging.mqtt.sessions.users import UserSessions
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security import commands as s
 from node.store.metadata.security.model import (
     NOTES_LENGTH_MAX,
-    AclRule,
     StoredQuota,
     StoredUser,
     UserNote,
@@ -41,7 +38,6 @@ TOKEN_TTL_MS_MAX = 100 * 365 * 86_400_000
 class SecurityAdmin:
     """Validates requests and turns them into catalog commands. Callers are authorized already."""
 
-    router: PartitionRouter
     access: CatalogAccess
     usage: NamespaceUsage
     sessions: UserSessions
@@ -89,14 +85,13 @@ class SecurityAdmin:
             imported_hash=imported_hash,
             import_id=import_id,
         )
-        version = features.IMPORTED_PASSWORDS if imported_hash else features.SECURITY
-        await self._change_catalog(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call))
         return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
 
     async def _earlier_verifiers(self, name: str, call: Call) -> tuple[str, ...]:
         await self.catch_up(call)
         user = self._catalog.users.get(name)
-        if user is None or self._catalog.counters.machine_version < features.FORMER_PASSWORDS:
+        if user is None:
             return ()
         return user.known_verifiers
 
@@ -106,7 +101,7 @@ class SecurityAdmin:
         deadline = Deadline.of(call)
         await self.access.current(deadline)
         command = verifier_change(name, self._catalog.users.get(name), credentials)
-        await self._change_catalog(command, deadline, features.KAFKA_SECURITY)
+        await self._change_catalog(command, deadline)
 
     async def set_user_note(self, name: str, note: UserNote, call: Call) -> None:
         await self.catch_up(call)
@@ -119,7 +114,7 @@ class SecurityAdmin:
             text = f"the tags and permissions of a user can have {NOTES_LENGTH_MAX} characters"
             raise RequestRefused("BAD_REQUEST", text)
         command = s.ChangeUser(name=name, notes=(note,))
-        await self._change_catalog(command, Deadline.of(call), features.VIRTUAL_HOSTS)
+        await self._change_catalog(command, Deadline.of(call))
 
     async def catch_up(self, call: Call) -> None:
         """Returns when this node's catalog has every earlier change."""
@@ -167,8 +162,7 @@ class SecurityAdmin:
             ttl_ms=request.ttl_ms,
             signing_secret=secret if request.access_key else "",
         )
-        version = features.ACCESS_KEYS if request.access_key else features.SECURITY
-        await self._change_catalog(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call))
         token = self._catalog.tokens.get(token_id)
         if token is None:
             raise RequestRefused("TOKEN_NOT_FOUND", "the token was deleted while it was created")
@@ -201,7 +195,7 @@ class SecurityAdmin:
         rules = messages.acl_rules(request.entries)
         await self.access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
-        await self._change_catalog(s.AddAcls(rules=rules), deadline, _version_of(rules))
+        await self._change_catalog(s.AddAcls(rules=rules), deadline)
         return pb.GrantAccessResponse(added=added)
 
     async def revoke_access(
@@ -211,7 +205,7 @@ class SecurityAdmin:
         rules = messages.acl_rules(request.entries)
         await self.access.current(deadline)
         removed = sum(rule in self._catalog.acls for rule in rules)
-        await self._change_catalog(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
+        await self._change_catalog(s.RemoveAcls(rules=rules), deadline)
         return pb.RevokeAccessResponse(removed=removed)
 
     async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
@@ -229,9 +223,7 @@ class SecurityAdmin:
 
     async def set_quota(self, request: pb.SetQuotaRequest, call: Call) -> pb.SetQuotaResponse:
         command = messages.quota_change(request.quota)
-        limits_sessions = request.quota.HasField("mqtt_sessions_max")
-        version = features.SESSION_USERS if limits_sessions else features.SECURITY
-        await self._change_catalog(command, Deadline.of(call), version)
+        await self._change_catalog(command, Deadline.of(call))
         principal = command.quota.principal
         namespace = command.quota.namespace
         unlimited = StoredQuota(principal=principal, namespace=namespace)
@@ -260,11 +252,8 @@ class SecurityAdmin:
             raise RequestRefused("USER_NOT_FOUND", f"there is no user {name[:200]!r}")
         return user
 
-    async def _change_catalog(
-        self, command: CatalogCommand, deadline: Deadline, version: int = features.SECURITY
-    ) -> None:
+    async def _change_catalog(self, command: CatalogCommand, deadline: Deadline) -> None:
         await self.access.current(deadline)
-        await self.router.ensure_cluster_version(version)
         await self.access.command(lambda: command, Done, deadline)
 
 
@@ -290,7 +279,3 @@ async def _new_imported_hash(
     if import_id == previous:
         return "", ""
     return await asyncio.to_thread(parsed.stored), import_id
-
-
-def _version_of(rules: Collection[AclRule]) -> int:
-    return max(rule.machine_version for rule in rules)

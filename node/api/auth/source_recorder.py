@@ -19,7 +19,6 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
 
-from cluster import features
 from cluster.controller import commands as c
 from cluster.controller.model import OperationKind
 from cluster.interfaces import StorageError
@@ -96,7 +95,7 @@ class SourceRecorder:
     async def before(self, command: c.CatalogCommand, deadline: Deadline) -> None:
         """Records the sources that could no longer be derived after the command."""
         is_redrive = isinstance(command, c.StartOperation) and command.kind == OperationKind.REDRIVE
-        if not (self._is_enabled() and (is_redrive or _may_remove_route(command))):
+        if not (self._catalog.has_denies and (is_redrive or _may_remove_route(command))):
             return
         await self._require_caught_up(deadline)
         if isinstance(command, c.StartOperation):
@@ -126,7 +125,7 @@ class SourceRecorder:
         Returns those that lack a source and have no topic to record it, such as exclusive queues.
         Raises RequestRefused.
         """
-        if not self._is_enabled():
+        if not self._catalog.has_denies:
             return set()
         deadline = Deadline(HOLD_S)
         await self._require_caught_up(deadline)
@@ -167,13 +166,9 @@ class SourceRecorder:
             self._is_recording = False
             ended.set()
 
-    def _is_enabled(self) -> bool:
-        is_upgraded = self._catalog.counters.machine_version >= features.DENIED_SOURCES
-        return is_upgraded and self._catalog.has_denies
-
     def _has_work(self) -> bool:
         forwards = forwards_of(self._catalog)
-        return self._is_enabled() and (forwards.has_work or bool(forwards.unrecorded))
+        return self._catalog.has_denies and (forwards.has_work or bool(forwards.unrecorded))
 
     async def _require_caught_up(self, deadline: Deadline) -> None:
         if not await self._catch_up(deadline):

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import dead_letter_rights, exchange_right
 from node.api.access.queue_rights import declaring, naming_subscriptions, with_chosen_name
@@ -132,8 +131,7 @@ class DestinationApi:
         self._live = live
         self._routing = routing
         self.barrier = routing.barrier
-        self.join = partial(routing.topology.join, features.MESSAGE_GROUPS)
-        self._router = router
+        self.join = routing.barrier.join
         self._catalog = router.catalog
         self._admission = admission
         self.hides_names = admission.hides_names
@@ -163,7 +161,6 @@ class DestinationApi:
         """Waits for the destinations whose creation an ActiveMQ client has seen. With
         `is_thorough` it asks the controller, so that those of all protocols are known."""
         with AS_REFUSALS:
-            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
             await self.barrier.catch_up(Deadline.of(context))
             if is_thorough:
                 await self._routing.topology.refresh(Deadline.of(context))
@@ -250,11 +247,6 @@ class DestinationApi:
             await self._admission.authorize(ticket, None, lambda *_: (_consuming(queue),))
             await ticket.guard(partial(run, ticket.check))
 
-    @property
-    def has_default_target(self) -> bool:
-        """Returns whether every queue's leader understands DEFAULT_TARGET_PREFIX."""
-        return self._catalog.counters.machine_version >= features.DEAD_LETTER_OUTCOMES
-
     def has_exchange(self, namespace: str, name: str) -> bool:
         return self._catalog.exchange(namespace, name) is not None
 
@@ -306,11 +298,11 @@ class DestinationApi:
     async def open_holding_queue(self, target: SendTarget, context: RequestContext) -> None:
         """Creates the holding queue of a topic, for a caller who may send to that topic.
 
-        It does nothing if the cluster is too old or too full, or if the name is taken.
+        It does nothing if the cluster is full, or if the name is taken.
         """
         topic = self._catalog.topic_by_name(target.resource)
         key = holding_key(target.resource)
-        if topic is None or self._catalog.counters.machine_version < features.DELAYED_TOPICS:
+        if topic is None:
             return
         declarations = self._queues.declarations
         with ignoring("QUOTA"), AS_REFUSALS:
@@ -481,7 +473,6 @@ class DestinationApi:
             if authorizer and not authorizer.is_user_of(context.principal, context.namespace):
                 who = context.principal.name
                 raise denied(f"{who} has no right in the namespace {context.namespace}")
-            await self._router.ensure_cluster_version(features.MESSAGE_GROUPS)
             config = QueueConfig(priority_max=PRIORITY_MAX, message_groups=True)
             for _ in range(_ATTEMPTS_MAX):
                 queue = await self._queues.hold(key, name, config, owner, context)

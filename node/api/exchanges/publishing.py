@@ -340,7 +340,7 @@ class ExchangePublisher(OrderedPublisher):
 
     async def _while_cut_off(self, keys: tuple[str, ...]) -> Route | None:
         """Returns a route through the default exchange if it must not wait for the controller."""
-        await self._core.topology.join()
+        await self._barrier.join()
         if not self._barrier.is_cut_off:
             return None
         route = await self._router.resolve(self._namespace, DEFAULT_EXCHANGE, keys, tuple)

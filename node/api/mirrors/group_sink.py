@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from cluster import features
 from node.api.mirrors.log_sink import LogSink, subscription_id
 from node.base.work.runners import WorkPace
 from node.delivery.kafka_groups.configs import config_row, group_settings
@@ -39,7 +38,6 @@ _EARLIEST = StartPosition(earliest={}).SerializeToString()
 # These estimate the work of building a row and of checking one, for WorkPace.
 _ROW_US = 100
 _CHECK_US = 10
-_NOT_UPGRADED = "all nodes of this cluster must be upgraded first"
 
 SubscriptionKey = tuple[str, str]  # its topic's id at the source, and its group's key
 
@@ -85,10 +83,7 @@ class GroupSink:
 
     def blocker(self, key: str, *, is_shared: bool) -> str:
         """Says why a group cannot be copied, or returns an empty string."""
-        catalog = self._catalog
-        if is_shared and catalog.counters.machine_version < features.SHARE_GROUPS:
-            return _NOT_UPGRADED
-        record = stored_group(catalog, key)
+        record = stored_group(self._catalog, key)
         if record is None or _is_shared(record) == is_shared:
             return ""
         if self._reads_other_topics(key, record) or has_members(record):
@@ -106,8 +101,6 @@ class GroupSink:
 
     def config_blocker(self, key: str, configs: GroupConfigs) -> str:
         """Says why a group's configs cannot be copied, or returns an empty string."""
-        if self._catalog.counters.machine_version < features.SHARE_GROUPS:
-            return _NOT_UPGRADED
         row = config_row(self._catalog, key)
         if row is None or self._is_copied(row) or GroupConfigs.FromString(row.value) == configs:
             return ""

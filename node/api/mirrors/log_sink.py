@@ -210,7 +210,7 @@ class PartitionSink:
         """Learns where the partition ends. Raises RequestRefused."""
         await self.write(())
         if not self.stored.lineage:
-            await self.write([c.SetMachineVersion(OWN_STAMP, features.MIRRORS)])
+            await self.write([c.SetMachineVersion(OWN_STAMP, features.SERVED_VERSION_MIN)])
 
     async def write(self, commands: Sequence[Command]) -> None:
         """Raises RequestRefused, after which some of the commands may have been applied."""
@@ -316,12 +316,10 @@ class PartitionSink:
         return commands
 
     def _storable(self, given: CopiedOffset) -> CopiedOffset:
-        """Limits an offset to the copied records, and to what the machine version can store."""
+        """Limits an offset to the copied records."""
         offset = min(given.offset, self.stored.next_offset)
         if given.is_shared:
             offset = max(offset, self.stored.first_offset)
-        if self._run.context.catalog.counters.machine_version < features.COMMITTED_EPOCHS:
-            return given._replace(offset=offset, leader_epoch=NO_LEADER_EPOCH)
         return given._replace(offset=offset)
 
 

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from itertools import count, groupby
 from typing import NamedTuple
 
-from cluster import features
 from cluster.controller.model import number_of
 from node.api.auth.permissions import Principal
 from node.api.broker import BrokerApi
@@ -60,10 +59,6 @@ class _Room(NamedTuple):
 
     records: int | None  # None means any number.
     body_bytes: float  # It can be infinite.
-
-
-def supports_streams(run: MirrorRun) -> bool:
-    return run.context.catalog.counters.machine_version >= features.STREAM_QUEUES
 
 
 def own_context(run: MirrorRun) -> RequestContext:
@@ -181,7 +176,7 @@ class QueueSink:
         """Stores the first group of dead letters or of other records, and returns its length."""
         catalog = self._run.context.catalog
         topic = catalog.topic_by_id(queue.topic_id)
-        if topic is None or catalog.counters.machine_version < features.DRAINED_HISTORY:
+        if topic is None:
             await self._publish(queue, records)
         elif histories[0].dead_letter_source:
             records = records[: _group_length(histories)]

@@ -21,7 +21,7 @@ from node.api.mqtt.parts import MqttParts
 from node.base.filters.topic_filters import has_wildcards
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.messaging.mqtt.retained.service import PAGE_S, RetainedMessagePage
+from node.messaging.mqtt.retained.service import PAGE_MESSAGES, PAGE_S, RetainedMessagePage
 from node.messaging.mqtt.routing.subscriptions import MqttSubscription
 from node.messaging.mqtt.sessions.session import PersistentSession
 
@@ -94,7 +94,7 @@ class RetainedFeed:
 
     def _next_selection(self) -> _Selection:
         """Returns the leading subscriptions without wildcards, or else the first one alone."""
-        leading = islice(self._wanted.values(), self.parts.retained.names_max)
+        leading = islice(self._wanted.values(), PAGE_MESSAGES)
         exact = list(takewhile(lambda one: not has_wildcards(one.filter), leading))
         first = next(iter(self._wanted.values()))
         return _Selection(exact or [first])

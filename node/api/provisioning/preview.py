@@ -121,7 +121,7 @@ class _Plan:
                     catalog.drop(catalog.binding_by_identity.get(row.identity))
             case "set_policy":
                 request.policy.namespace = self._enter(request.policy.namespace)
-                await self._policies.prepare(request.policy)
+                self._policies.prepare(request.policy)
                 await self._policies.plan(catalog, request.policy, self._now_ms, self._deadline)
             case "delete_policy":
                 named = Policy(name=request.name, is_operator=request.is_operator)

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from cluster import features
 from node.api.access.admission import TrialPassed
 from node.api.access.rules import ADMIN_CLUSTER, ALTER_CLUSTER, admin_or
 from node.api.access.schedule_rights import check_cancellation
@@ -67,7 +66,6 @@ class CallTrial:
         async for index, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
             try:
                 await self.authorize(call, context, rights)
-                await self._ensure_version(call)
                 demands.add(call)
             except RequestRefused as refused:
                 if refused.reason == "FEATURE_NOT_ENABLED":
@@ -83,13 +81,6 @@ class CallTrial:
                 revoked += await _rules(lost)
                 rights = PlannedAuthorizer(self._catalog, granted, set(revoked))
         return response
-
-    async def _ensure_version(self, call: pb.PlannedCall) -> None:
-        if call.HasField("put_virtual_host"):
-            await self.router.ensure_cluster_version(features.VIRTUAL_HOSTS)
-        elif call.HasField("grant_access"):
-            for rule in acl_rules(call.grant_access.entries):
-                await self.router.ensure_cluster_version(rule.machine_version)
 
     async def authorize(
         self, call: pb.PlannedCall, context: RequestContext, rights: PlannedAuthorizer | None = None

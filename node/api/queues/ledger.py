@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import ExitStack
 from itertools import takewhile
 from operator import itemgetter
@@ -73,29 +73,23 @@ def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
 
 
 async def enlist(
-    settlements: Iterable[Settlement[D]],
-    stack: ExitStack,
-    source_rejects: Callable[[D], bool] = lambda _: True,
+    settlements: Iterable[Settlement[D]], stack: ExitStack
 ) -> tuple[list[AckRequest], list[Settlement[D]]]:
     """Lends deliveries to a committing transaction until `stack` exits. Raises RequestRefused.
 
     Returns the requests to commit, and the settlements to pass to the sources after the commit.
-    A rejection is left to the adapter unless `source_rejects` it.
     """
-    groups: dict[tuple[SettlingSource, Disposition, str, bool], Tagged[D]] = {}
+    groups: dict[tuple[SettlingSource, Disposition, str], Tagged[D]] = {}
     for taken, disposition, reason in settlements:
-        # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
-        is_ack = disposition is Disposition.ACKNOWLEDGE
         for tagged in taken:
             _, delivery = tagged
             consumer = delivery[0]
-            is_enlisted = is_ack or (disposition is Disposition.REJECT and source_rejects(delivery))
-            groups.setdefault((consumer.source, disposition, reason, is_enlisted), []).append(
-                tagged
-            )
+            groups.setdefault((consumer.source, disposition, reason), []).append(tagged)
     acks = []
     afterwards = []
-    for (source, disposition, reason, is_enlisted), taken in groups.items():
+    for (source, disposition, reason), taken in groups.items():
+        # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
+        is_enlisted = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
         for first in range(0, len(taken), SETTLED_PER_TURN):
             if first:
                 await asyncio.sleep(0)

@@ -14,7 +14,6 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
 from node.api.access.reply_topics import may_name_reply
 from node.api.access.rules import PRODUCE, READ_TOPIC, AccessRule
@@ -238,7 +237,6 @@ class StreamEntriesApi:
                 may_trim = True
             if may_trim:
                 await authorize_removal(self._admission, ticket, topic, found)
-            await self._service.ensure_version()
             self._usage.check(found.name)
             writer = EntryWriter(
                 self._service, self._admission, found, group_id, context, may_trim=may_trim
@@ -354,9 +352,6 @@ class StreamEntriesApi:
                 self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
             return described
 
-    async def ensure_expiry(self) -> None:
-        await self._router.ensure_cluster_version(features.KEY_EXPIRY)
-
     async def find_expirable(self, topic: str, partition: int, context: RequestContext) -> Topic:
         """Returns a topic if the caller has the right to change its deadline."""
         with AS_REFUSALS, await self._admission.admit("DeleteTopic", context) as ticket:
@@ -364,8 +359,7 @@ class StreamEntriesApi:
 
     async def deadline(self, topic: Topic, context: RequestContext) -> pb.StreamDeadline:
         """Takes a topic that the caller was allowed to find, and fails if it has expired."""
-        version = self._router.catalog.counters.machine_version
-        if version < features.KEY_EXPIRY or key_of_stream(topic) is None:
+        if key_of_stream(topic) is None:
             return pb.StreamDeadline()
 
         with AS_REFUSALS:

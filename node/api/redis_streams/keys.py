@@ -59,11 +59,8 @@ class StreamKeysApi:
             "DeleteTopic", self._service.topics.delete_topic, DELETE_TOPIC
         )
 
-    async def ensure_version(self) -> None:
-        """Checks that the cluster supports streams, and makes deletions wait for this node. Call it
-        before each use of a key."""
-        with AS_REFUSALS:
-            await self._definitions.ensure_streams()
+    async def join(self) -> None:
+        """Makes deletions wait for this node. Call it before each use of a key."""
         await self._barrier.join()
 
     async def catch_up(self, context: RequestContext) -> None:

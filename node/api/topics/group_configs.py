@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from cluster import features
 from node.api.access.admission import Admission
 from node.api.access.authors import author_of
 from node.api.access.rules import denied, missing_right
@@ -54,11 +53,6 @@ class GroupConfigApi:
         self._admission = admission
         self._catalog = admission.catalog
 
-    @property
-    def is_available(self) -> bool:
-        """Whether all nodes support group configs, and the group types of Kafka 4."""
-        return self._catalog.counters.machine_version >= features.SHARE_GROUPS
-
     async def describe(self, name: str, context: RequestContext) -> Mapping[str, str]:
         """Returns the configs that have been set."""
         with await self._admission.admit("DescribeGroupConfigs", context):
@@ -95,7 +89,7 @@ class GroupConfigApi:
         with await self._admission.admit("AlterGroupConfigs", context):
             await self._changes.refresh(deadline)
             self._require("AlterGroupConfigs", Action.ALTER_CONFIGS, name, context)
-            dead_letter_topic = (await self._changes.check(key, edit)).dead_letter_topic
+            dead_letter_topic = self._changes.edited(key, edit).dead_letter_topic
             copies_records = group_settings(
                 self._catalog, key
             ).errors_deadletterqueue_copy_record_enable
@@ -107,9 +101,7 @@ class GroupConfigApi:
             edit(configs)
             if changes_target:
                 configs.ClearField("dead_letter_author")
-                # An older node would keep the author when it changes the topic.
-                is_upgraded = self._catalog.counters.machine_version >= features.AUTHORS
-                if dead_letter_topic and context.restricted_user and is_upgraded:
+                if dead_letter_topic and context.restricted_user:
                     configs.dead_letter_author.CopyFrom(author_of(context.principal))
 
         def dead_letter_rights() -> Iterator[Permission]:

@@ -11,7 +11,6 @@ import hmac
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import PRODUCE, denied
 from node.api.auth.namespace_usage import NamespaceUsage
@@ -80,7 +79,6 @@ class LogWritingApi:
         """Returns a token that works for every topic to which the caller may produce."""
         with AS_REFUSALS, await self.admission.admit("OpenProducer", context):
             timeout_ms = max(1, int(Deadline.of(context).left_s() * 1000))
-            await self.router.ensure_cluster_version(features.SELF_FENCING)
             producer_id = await self.producer_ids.next(timeout_ms=timeout_ms)
             if producer_id >> _ID_BITS:
                 raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
@@ -133,17 +131,16 @@ class LogWritingApi:
             if sequence is not None:
                 if transaction is None:
                     await self.admission.authorize(ticket, sequence, self._owner_rule)
-                    await self._check_token(sequence, context)
+                    self._check_token(sequence, context)
                 _identify(request.producer, sequence)
             self.usage.check(target.topic)
             return await self.service.enqueue(
                 received, Deadline.of(context), context.restricted_user, transaction=transaction
             )
 
-    async def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:
+    def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:
         if not self._is_owned(sequence.token, context):
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
-        await self.router.ensure_cluster_version(features.SELF_FENCING)
 
     def _owner_rule(self, sequence: SelfFencedSequence, context: RequestContext) -> tuple[()]:
         if not self._is_owned(sequence.token, context):

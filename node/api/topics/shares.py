@@ -70,7 +70,7 @@ class ShareApi:
         request = pb.PullRequest(session_id=member_id)
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             await self._admission.authorize(ticket, request, own_session)
-            fetcher = await self._service.fetcher(request.session_id, client_id)
+            fetcher = self._service.fetcher(request.session_id, client_id)
         return ShareConsumer(self._service, self._admission, fetcher, group, member_id)
 
 

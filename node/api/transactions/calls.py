@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import AUTHENTICATED, CONSUME, PRODUCE, missing_right, receipt_rule
 from node.api.access.ticket import Ticket
@@ -86,11 +85,6 @@ class TransactionApi:
         self.abort_transaction = self._admission.change(
             "AbortTransaction", self._abort, AUTHENTICATED
         )
-
-    @property
-    def is_available(self) -> bool:
-        """Whether all nodes support transactions."""
-        return self._admission.catalog.counters.machine_version >= features.TRANSACTIONS
 
     async def transact(
         self, request: pb.TransactRequest, context: RequestContext

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.ticket import Ticket
 from node.api.access.transaction_callers import id_key, id_right, named_caller
@@ -126,14 +125,10 @@ class FencedTransactionApi:
             command.decide.number = number
             return _producer(await self._coordinators.ask(command, Deadline.of(context)))
 
-    async def check_available(self, context: RequestContext) -> None:
-        """Raises FEATURE_NOT_ENABLED while a node is too old for transactions."""
-        with AS_REFUSALS, await self._admission.admit("OpenTransactionalProducer", context):
-            await self._router.ensure_cluster_version(features.TRANSACTIONS)
-
-    def coordinator_node(self, transactional_id: str, context: RequestContext) -> int:
+    async def coordinator_node(self, transactional_id: str, context: RequestContext) -> int:
         """Returns the member that serves the id without forwarding, or 0 if none is known."""
-        key = id_key("", transactional_id, context)
+        with AS_REFUSALS, await self._admission.admit("OpenTransactionalProducer", context):
+            key = id_key("", transactional_id, context)
         topic = self._coordinators.placement.known
         leadership = topic and self._router.leadership(group_among(topic.group_ids, key))
         return leadership[0] if leadership else 0

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from cluster import features
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import RECORD_US
@@ -176,9 +175,6 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
         transit.unroutable |= unroutable
         transit.no_route = _no_route(plan)
         obstacle = obstacle or transit.no_route
-    if waiting and plan.machine_version < features.DEAD_LETTER_OUTCOMES:
-        # An older state machine settles letters only in the order of their numbers, so all wait.
-        waiting = plan.bits
     ended = plan.bits & ~waiting
     kept = ended & transit.kept
     dropped = ended & ~transit.kept

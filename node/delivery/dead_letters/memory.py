@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.base.rpc.errors import RequestRefused
@@ -155,9 +154,7 @@ class MemoryLetters:
             return False
         if held_for(catalog, source.name) is not None:
             return True
-        return settings_with_policies(catalog, subscription).is_at_least_once(
-            catalog.counters.machine_version
-        )
+        return settings_with_policies(catalog, subscription).is_at_least_once
 
     async def _route_next(
         self, key: tuple[str, LetterRoute], pending: deque[_PendingLetter]
@@ -201,10 +198,8 @@ class MemoryLetters:
         transit: Transit,
     ) -> Outcome:
         catalog = self.router.catalog
-        version = catalog.counters.machine_version
         letters = {letter_index: entry.letter for letter_index, entry in batch.items()}
-        plan = RoutePlan(catalog, namespace, route.exchange, letters, version)
-        plan.uses_publisher = version < features.ROUTED_LETTERS
+        plan = RoutePlan(catalog, namespace, route.exchange, letters)
         transit.obstacles.clear()
         former_sources: dict[str, int] = {}
         if route.exchange or route.routing_key:  # Denies follow no route that leads to all queues.

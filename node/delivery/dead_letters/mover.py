@@ -202,8 +202,7 @@ class _QueueMover:
         """A new partition lags behind the cluster's version, and a shared one until it is asked."""
         leader = self._leader
         version = min(features.OWED_LETTERS, self._catalog.counters.machine_version)
-        is_useful = version >= features.DEAD_LETTER_OUTCOMES
-        if is_useful and leader.queue.context.machine_version < version:
+        if leader.queue.context.machine_version < version:
             await self._node.router.ensure_machine_version(leader.local, version)
             leader.wake()  # Its next update records the route.
 
@@ -313,8 +312,6 @@ class _QueueMover:
             self._note_wait(wait_reason(outcome.obstacle), outcome.obstacle)
         if outcome.waiting:
             self._leader.dead_letters.note_attempted(self._pass.next_number)
-            if self._leader.queue.context.machine_version < features.DEAD_LETTER_OUTCOMES:
-                self._pass.has_ended = True
 
     def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
         """Drops letters whose queue has no dead-letter topic or exchange."""
@@ -374,9 +371,7 @@ class _QueueMover:
         if not takes_group_letters(target.settings):
             text = f"the dead-letter topic has {GROUP_LETTERS_CONFIG}=false"
             raise RequestRefused("OPERATION_CONFLICT", text)
-        # An older node would redrive such a letter as an empty record.
-        is_enabled = self._catalog.counters.machine_version >= features.BARE_LETTERS
-        return is_enabled and not group.errors_deadletterqueue_copy_record_enable
+        return not group.errors_deadletterqueue_copy_record_enable
 
     async def _to_served_topic(
         self, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
@@ -386,8 +381,7 @@ class _QueueMover:
         letters = await self._converted(batch, origin, due_message)
         bits = sum(1 << letter_index for letter_index in letters)
         key = DestinationKey(topic.topic_id)
-        version = self._leader.queue.context.machine_version
-        plan = RoutePlan(self._catalog, namespace_of(name), DEFAULT_EXCHANGE, letters, version)
+        plan = RoutePlan(self._catalog, namespace_of(name), DEFAULT_EXCHANGE, letters)
         plan.destinations[key] = Destination(None, topic, bits, prompt=bits)
         if await self._node.exchanges.copies.store_all(plan, origin, self._transit):
             raise RequestRefused("QUOTA", f"a queue of topic {topic.name} is full")
@@ -424,12 +418,13 @@ class _QueueMover:
             return letter
 
         letters = await self._converted(unnumbered or batch, origin, convert)
-        plan = RoutePlan(self._catalog, namespace, route.exchange, letters, machine.machine_version)
-        plan.is_at_least_once = settings.is_at_least_once(machine.machine_version)
+        plan = RoutePlan(self._catalog, namespace, route.exchange, letters)
+        plan.is_at_least_once = settings.is_at_least_once
+        records_owed = machine.machine_version >= features.OWED_LETTERS
         plan.uses_publisher = bool(unnumbered)
         former_sources = {queue: sum(1 << index for index in letters)} if route.end_number else {}
         await self._node.exchanges.resolve(plan, former_sources)
-        if plan.is_at_least_once and plan.machine_version >= features.OWED_LETTERS:
+        if plan.is_at_least_once and records_owed:
             return await self._route_at_least_once(plan, route, origin)
         return await self._node.exchanges.route(plan, origin, self._transit)
 

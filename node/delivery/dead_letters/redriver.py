@@ -21,7 +21,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -44,7 +43,7 @@ from node.delivery.dead_letters.letters import (
 )
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer, NotesBuilder, append_of
-from node.delivery.dead_letters.selection import decode_arguments, is_move, selected_offsets
+from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
 from node.log.dependencies import depend_on, depend_on_sender
 from node.partition.commands import (
@@ -197,10 +196,7 @@ class Redriver:
         self, local: LocalReplica, request: pb.RedriveStepRequest
     ) -> pb.RedriveStepResponse:
         """Finishes any earlier departure, and then selects and moves the next letters."""
-        await self.router.ensure_machine_version(local, features.QUEUES)
         wanted = decode_arguments(request.wanted)
-        if is_move(wanted):
-            await self.router.ensure_machine_version(local, features.LEASE_OPTIONS)
         async with self._lock(local):
             await self._finish(local)
             if wanted.dry_run:
@@ -428,8 +424,6 @@ class Redriver:
         room = Room()
         if rules is None or not rules.drops_head or settings.keeps_dead_letters:
             return room
-        if catalog.counters.machine_version < features.REDRIVE_ROOM:
-            return room
         request = pb.RedriveBacklogRequest(subscription_id=row.subscription_id)
         backlog = await self.router.ask(group_id, self._backlog, request, Deadline(_ASK_TIMEOUT_S))
         if rules.length_max is not None:
@@ -461,7 +455,6 @@ class Redriver:
         subscription_id = request.subscription_id
         if self.router.catalog.is_deleted(subscription_id):
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
-        await self.router.ensure_machine_version(local, features.QUEUES)
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
         await depend_on_sender(self.router.catalog, local, request)

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from cluster import features
 from node.base.filters.records import predicate_steps
 from node.base.filters.subjects import matches_subject
 from node.base.records.extra_keys import ExtraKeys
@@ -105,15 +104,14 @@ class RoutePlan:
 
     `resolve` fills in `destinations` and the three sets of letters after it.
 
-    During an upgrade to features.ROUTED_LETTERS, `uses_publisher` sends letters to replicated
-    queues as earlier releases did, so that their dedup ids match.
+    `uses_publisher` is for letters that an earlier release left in transit. They go to replicated
+    queues as published messages, so that their dedup ids match those of the earlier attempts.
     """
 
     catalog: TopicCatalog
     namespace: str
     exchange: str
     letters: Mapping[int, RoutedLetter]
-    machine_version: int
     is_at_least_once: bool = False
     uses_publisher: bool = False
     destinations: dict[DestinationKey, Destination] = field(default_factory=dict)
@@ -168,7 +166,7 @@ class RoutePlan:
             subscription = catalog.subscription_by_name(topic.number, queue.subscription or "")
             addressee = ""
             if topic.name in skipped_topics:
-                if subscription is None or self.machine_version < features.ROUTED_LETTERS:
+                if subscription is None:
                     continue  # The copy cannot be addressed.
                 addressee = subscription.subscription_id
             accepted = bits
@@ -209,11 +207,9 @@ class RoutePlan:
 
     def _is_published(self, topic: Topic) -> bool:
         """Returns whether the letters go to this topic as published messages, as in earlier
-        releases. After the upgrade, the topic must also deduplicate them and accept them all."""
+        releases. The topic must deduplicate them and accept them all."""
         if not self.uses_publisher:
             return False
-        if self.machine_version < features.ROUTED_LETTERS:
-            return True
         settings = settings_of(topic)
         has_keys = all(letter.record.HasField("key") for letter in self.letters.values())
         accepts_all = has_keys or not settings.compaction  # A compacted topic requires keys.

@@ -28,7 +28,7 @@ def decode_arguments(arguments: bytes) -> pb.RedriveRequest:
 
 
 def is_move(request: pb.RedriveRequest) -> bool:
-    """Returns whether the request has options that need machine version 7."""
+    """Returns whether the request has options that choose the records or their destination."""
     return bool(request.subscription or request.destination_topic or request.allowed_topics)
 
 

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from cluster import features
 from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
@@ -107,8 +106,6 @@ class LetterStore:
     ) -> pb.DeadLettersResponse:
         origin = _origin_of(request)
         is_routed = origin.bits != 0
-        version = features.ROUTED_LETTERS if is_routed else features.QUEUES
-        await self._router.ensure_machine_version(local, version)
         await depend_on_sender(self._router.catalog, local, request)
         if not is_routed:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.

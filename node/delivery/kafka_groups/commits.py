@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -126,7 +125,6 @@ class GroupCommits:
     ) -> Failures:
         """Sends each offset to its partition, together with the fields of `template`."""
         subscription_ids = await self._subscription_ids(group, offsets, deadline)
-        keeps_epochs = self._router.catalog.counters.machine_version >= features.COMMITTED_EPOCHS
 
         async def write_one(name: PartitionName) -> GroupOffset | Failure:
             topic_name, _ = name
@@ -138,7 +136,7 @@ class GroupCommits:
             request.MergeFrom(template)
             request.offset = committed.offset
             request.metadata = committed.metadata
-            if keeps_epochs and committed.leader_epoch != NO_LEADER_EPOCH:
+            if committed.leader_epoch != NO_LEADER_EPOCH:
                 request.leader_epoch = committed.leader_epoch
             try:
                 return await self._write(term, self._raft_group_id(name), request, deadline)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.controller.commands import CatalogCommand
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_each
@@ -15,7 +14,6 @@ from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.group_records import object_name, stored_group
 from node.store.metadata.objects.model import GROUP_CONFIG_KIND, StoredObject
-from node.store.metadata.partition_router import PartitionRouter
 from node.v1.group_configs_pb2 import GroupConfigs
 from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE
 
@@ -28,7 +26,6 @@ class GroupConfigChanges:
     """Alters a Kafka group's configs in the catalog, from any node. `key` is the group's escaped
     name."""
 
-    _router: PartitionRouter
     _objects: CatalogObjects
     _queues: ShareQueues
 
@@ -36,10 +33,11 @@ class GroupConfigChanges:
         self._catalog = self._objects.catalog
         self.refresh = self._objects.refresh
 
-    async def check(self, key: str, edit: ConfigEdit) -> GroupConfigs:
+    def edited(self, key: str, edit: ConfigEdit) -> GroupConfigs:
         """Returns what the configs would become."""
-        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
-        return self._edited(key, edit)
+        configs = stored_configs(self._catalog, key)
+        edit(configs)
+        return configs
 
     async def change(
         self, key: str, edit: ConfigEdit, names: Collection[str], deadline: Deadline
@@ -51,7 +49,7 @@ class GroupConfigChanges:
         """
 
         def put(request_id: int) -> CatalogCommand | None:
-            configs = self._edited(key, edit)
+            configs = self.edited(key, edit)
             row = config_row(self._catalog, key)
             if not configs.values or configs == stored_configs(self._catalog, key):
                 return None
@@ -59,9 +57,8 @@ class GroupConfigChanges:
             return PutObject.over(row, GROUP_CONFIG_KIND, object_name(key), value, request_id)
 
         def row_to_delete() -> StoredObject | None:
-            return None if self._edited(key, edit).values else config_row(self._catalog, key)
+            return None if self.edited(key, edit).values else config_row(self._catalog, key)
 
-        await self._router.ensure_cluster_version(features.SHARE_GROUPS)
         if await self._objects.write(put, deadline) is None:
             await self._objects.delete(row_to_delete, deadline)
         record = stored_group(self._catalog, key)
@@ -71,8 +68,3 @@ class GroupConfigChanges:
                 record.topics,
                 lambda topic: self._queues.configure(key, topic, queue_configs, deadline),
             )
-
-    def _edited(self, key: str, edit: ConfigEdit) -> GroupConfigs:
-        configs = stored_configs(self._catalog, key)
-        edit(configs)
-        return configs

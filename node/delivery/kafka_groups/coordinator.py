@@ -15,7 +15,6 @@ from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, PeerError
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
@@ -179,13 +178,9 @@ class GroupCoordinator:
         node_id = self._cluster.node_id
         return [shard for shard in locator.shards if locator.node_at(shard) == node_id]
 
-    @property
-    def _has_old_nodes(self) -> bool:
-        return self._objects.catalog.counters.machine_version < features.GROUP_COORDINATORS
-
     async def _place(self) -> None:
         """Creates the partitions. If that fails, the controller goes on coordinating."""
-        if self._placement.known is not None or self._has_old_nodes:
+        if self._placement.known is not None:
             return
         async with self._creating:
             if self._placement.known is None and not self._creation_pause.left_s():
@@ -212,16 +207,15 @@ class GroupCoordinator:
         next_check = Deadline(0)
         ticks = 0
         async for _ in every(_WATCH_S):
-            if self._placement.known is not None or not self.locator.is_enabled:
+            if self._placement.known is not None:
                 continue
             self._watch()
-            if not self._has_old_nodes and not next_check.left_s():
+            if not next_check.left_s():
                 next_check = Deadline(_SWEEP_S)
                 if any(summary.has_members for summary in group_summaries(catalog).values()):
                     await self._place()
-            stays_coordinator = self._has_old_nodes or self._creation_pause.left_s()
             ticks += 1
-            if ticks % _HAND_OVER_TICKS == 0 and stays_coordinator:
+            if ticks % _HAND_OVER_TICKS == 0 and self._creation_pause.left_s():
                 await self._move_to_a_listener()
 
     async def _move_to_a_listener(self) -> None:

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.work.runners import PacedItems
 from node.base.work.steps import in_turns
@@ -81,9 +80,6 @@ class HeartbeatHandler:
         return answer
 
     def _check_request(self) -> None:
-        if self.membership.catalog.counters.machine_version < features.GROUP_COORDINATORS:
-            text = "this group protocol needs all nodes of the cluster to be upgraded"
-            raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
         request = self.request
         texts = request.member_id, request.instance_id, request.rack_id, request.client_id
         if any(text and len(text.encode()) > GROUP_TEXT_BYTES_MAX for text in texts):

@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import in_turns
@@ -244,8 +243,7 @@ class HostedGroup:
         record.cluster_id = self._objects.catalog.cluster_id
         record.topics.extend(sorted(self.topics))
         self.committed_topics &= self.topics
-        if self._objects.catalog.counters.machine_version >= features.MANY_GROUPS:
-            record.committed_topics.extend(sorted(self.committed_topics))
+        record.committed_topics.extend(sorted(self.committed_topics))
 
     def _entry_to_write(self, record: GroupRecord) -> GroupRecord | None:
         """Returns the new content of the catalog object, or None if it is up to date."""

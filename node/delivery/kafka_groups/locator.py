@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.background.timing import QUICK_RETRY_S, poll_until
@@ -55,10 +54,6 @@ class CoordinatorLocator:
     def __init__(self, cluster: Cluster, router: PartitionRouter) -> None:
         self._calls = cluster.calls
         self._router = router
-
-    @property
-    def is_enabled(self) -> bool:
-        return self._router.catalog.counters.machine_version >= features.GROUPS
 
     @property
     def shards(self) -> tuple[int, ...]:
@@ -121,12 +116,10 @@ class CoordinatorLocator:
         function, because the internal topic may be created during the wait."""
 
         def is_reachable() -> bool:
-            return self.is_enabled and all(map(self._router.reaches_leader, shards()))
+            return all(map(self._router.reaches_leader, shards()))
 
         if not await poll_until(is_reachable, QUICK_RETRY_S, deadline):
             text = "a coordinator is being elected"
-            if not self.is_enabled:
-                text = "the cluster has nodes of an older version"
             raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, text)
 
 

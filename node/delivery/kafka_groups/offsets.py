@@ -11,12 +11,10 @@ import logging
 from collections.abc import Sequence
 from functools import partial
 
-from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET, GroupError, GroupRefused, GroupType
-from node.log.queue_opening import accounts_version
 from node.partition.accounts.account import Cause
 from node.partition.commands import (
     DAY_MS,
@@ -154,28 +152,18 @@ class GroupOffsets:
         only_creates = request.sequence == _CREATE_IF_MISSING
         if only_creates and machine.positions.get(subscription_id) is not None:
             return await self._read_here(local, request)
-        version = self._required_version(request)
-        await self._router.ensure_machine_version(local, version)
         # A group without an offset may still read every record, so its position is the first one.
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):
             local.moves_back()  # Retention must keep consumed records until the commit is applied.
         mark = GroupMark(request.epoch, request.sequence, request.offset, leader_epoch_of(request))
         commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
-        if request.is_reset and version >= features.ACCOUNTS:
+        if request.is_reset:
             commit.cause = Cause.SEEK  # Skipped records do not count as consumed.
         result = await _propose_commit(local, commit, request.transaction)
         if isinstance(result, CommandRefused):
             return _response_to_refusal(machine, request, result)
         return GroupOffset(epoch=request.epoch)
-
-    def _required_version(self, request: GroupOffsetRequest) -> int:
-        """Returns the version that the partition's state machine needs for this write."""
-        if version := accounts_version(self._catalog):
-            return version
-        if request.HasField("leader_epoch"):
-            return features.COMMITTED_EPOCHS
-        return features.TRANSACTIONS if request.transaction else features.GROUPS
 
 
 def _response_to_refusal(

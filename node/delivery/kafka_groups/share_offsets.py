@@ -73,7 +73,6 @@ class ShareOffsets:
     ) -> Failures:
         """Creates the group and its queues if they are missing, and forgets what was delivered and
         settled from the new offsets on. Returns the partitions that failed."""
-        self._queues.require_available()
         failures = self._commits.unwritable_partitions(starts)
         by_topic: dict[str, dict[int, int]] = {}
         for (name, partition), start in starts.items():

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S, every
 from node.base.rpc.call import HOLD_S, Call, Deadline
@@ -89,11 +88,6 @@ class ShareQueues:
         self._find = partial(find_subscription, self._catalog, kind=SubscriptionKind.QUEUE)
         # This opens a queue in each partition that lacks it.
         self.begin = self._subscriptions.begin
-
-    def require_available(self) -> None:
-        if self._catalog.counters.machine_version < features.SHARE_GROUPS:
-            text = "share groups need all nodes of the cluster to be upgraded"
-            raise GroupRefused(GroupError.UNSUPPORTED_VERSION, text)
 
     async def ensure(
         self, group_key: str, topic_name: str, deadline: Deadline

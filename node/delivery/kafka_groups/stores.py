@@ -17,7 +17,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from weakref import WeakValueDictionary
 
-from cluster import features
 from cluster.api import (
     Group,
     NotLeader,
@@ -277,7 +276,6 @@ class GroupPartitions:
         # the node that this leader regards as the coordinator gets an epoch.
         if asks_for_epoch and change.node_id != self._locator.node_at(local.group_id):
             return GroupRows()
-        await self.router.ensure_machine_version(local, features.GROUP_COORDINATORS)
         return GroupRows(epoch=await propose_rows(local, change))
 
     async def _read_here(self, local: LocalReplica, request: ReadGroupRows) -> GroupRows:

@@ -271,7 +271,7 @@ class CoordinatorTerms:
 
     def _controller_store(self) -> GroupStore:
         controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
-        if controller is None or not controller.elected_term or not self._locator.is_enabled:
+        if controller is None or not controller.elected_term:
             raise GroupRefused(GroupError.NOT_COORDINATOR)
         if not controller.is_leader:  # It has not applied the log of earlier terms yet.
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)

@@ -54,7 +54,6 @@ class AdminRecords:
             check_start("start", request.start)
         if request.selector:
             check_selector("selector", request.selector)
-            await self._router.ensure_cluster_version(features.SELECTORS)
         first_partition, offset = decode_page_token(request.page_token)
         topic, subscription = await queue_subscription(self._access, request, deadline)
         last_partition = topic.partitions - 1

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.controller import commands as c
 from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
@@ -58,7 +57,6 @@ class AdminSubscriptions:
         check_subscription_name(request.name)
         settings.check(request.config, topic=request.topic)
         settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
-        await self._ensure_version(request.config)
         if request.HasField("start"):
             check_start("start", request.start)
         topic = await self.access.topic(request.topic, None, deadline)
@@ -117,16 +115,6 @@ class AdminSubscriptions:
             return None if reply.already_existed else reply
         return None
 
-    async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
-        """Raises RequestRefused if nodes of an earlier release would ignore some of the
-        settings."""
-        if config.dead_letter_expired or config.idle_expiry_ms:
-            await self.router.ensure_cluster_version(features.EXPIRY)
-        if settings.uses_selection(config):
-            await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
-        if settings.uses_lease_options(config):
-            await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
-
     # --- alter, delete ---------------------------------------------------------------------------
 
     async def alter_subscription(
@@ -135,7 +123,6 @@ class AdminSubscriptions:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
         topic, row = await subscription_of(self.access, request, deadline)
-        await self._ensure_version(request.config)
         current = settings.with_defaults(row.kind, row.settings)
         altered = merged(current, request.config, request.update_mask)
         settings.refuse_declared_fields(altered, current)
@@ -247,8 +234,6 @@ class AdminSubscriptions:
         purge = pb.PurgeRequest(
             subscription=row.subscription_id, keep_sessions=request.keep_sessions
         )
-        if request.keep_sessions:
-            await self.router.ensure_cluster_version(features.LEASE_OPTIONS)
         answers = await self.router.ask_all(group_ids, self.views.purge, purge, deadline)
         purged = _moved(row, answers)
         return pb.PurgeResponse(purged_records=sum(answer.purged_records for answer in purged))

@@ -9,12 +9,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.delivery.queue.leader.leader_link import FindQueue
-from node.log.queue_opening import accounts_version, await_accounts
 from node.log.read.held_back import await_purge_end
 from node.partition import commands
 from node.partition.accounts.account import Cause
@@ -81,14 +79,10 @@ class SubscriptionViews:
             position = machine.first_offset
             if using_group(catalog, topic, subscription) is not None:
                 # The group has committed nothing here, and this mark never replaces a commit.
-                await self._router.ensure_machine_version(local, features.GROUPS)
                 group_mark = commands.GroupMark(0, 0, NO_OFFSET)
             elif request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
-                exclusive = await self._inherited_use(local, topic, subscription_id)
+                exclusive = await self._inherited_use(topic, subscription_id)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
-            await self._router.ensure_machine_version(local, features.QUEUES)
-            if len(machine.queues) >= commands.OLD_QUEUES_MAX:  # The partition may lag the catalog.
-                await self._router.ensure_machine_version(local, catalog.counters.machine_version)
             open_queue = commands.OpenQueue(
                 local.store.stamp(),
                 subscription_id,
@@ -96,24 +90,18 @@ class SubscriptionViews:
                 exclusive.session_id,
                 exclusive.session_timeout_ms,
                 exclusive.consumer_name,
-                accounts_version(catalog),
             )
             local.moves_back()
             await propose(local, open_queue)
         else:
-            await self._router.ensure_machine_version(local, accounts_version(catalog))
             await _commit(local, subscription_id, position, mark=group_mark)
         return progress_of(local, subscription_id)
 
-    async def _inherited_use(
-        self, local: LocalReplica, topic: Topic, subscription_id: str
-    ) -> OpenConsumer:
+    async def _inherited_use(self, topic: Topic, subscription_id: str) -> OpenConsumer:
         """Returns the session that has exclusive use of the queue in older partitions, if any.
 
         Other consumers could otherwise reach an added partition before that session does.
         """
-        if self._router.catalog.counters.machine_version < features.INHERITED_USE:
-            return OpenConsumer()
         request = pb.DescribeSubscriptionRequest(name=subscription_id)
         for group_id in topic.group_ids[: min(topic.initial_partitions, _ASKED_MAX)]:
             try:
@@ -122,8 +110,6 @@ class SubscriptionViews:
                 )
             except RequestRefused:
                 continue  # The new partition must not depend on the older ones for long.
-            if session.session_id:
-                await self._router.ensure_machine_version(local, features.INHERITED_USE)
             return session
         return OpenConsumer()
 
@@ -146,7 +132,6 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> pb.SubscriptionPartition:
         await local.group.read_index()
-        await await_accounts(self._router, local)
         leader = None
         if request.refresh and local.store.machine.queues.get(request.name):
             # This node's catalog may not have the subscription yet.
@@ -178,7 +163,6 @@ class SubscriptionViews:
         await local.group.read_index()
         end = await await_purge_end(local.store)
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
-            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
             _, leader = self._find(local.group_id, request.subscription)
             purge = commands.PurgeQueue(local.store.stamp(), request.subscription, end)
             reply = await propose(local, purge)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from cluster import features
 from node.log.copying.importer import CommandWriter
 from node.partition import commands as c
 from node.store.metadata.partition_router import PartitionRouter
@@ -45,7 +44,6 @@ class BulkWriter:
         self._writer = writer
         self._host = host
         self._store = host.store
-        self._is_enabled = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
         self._commands: list[InstanceCommand] = []
         self._images: list[InstanceImage] = []  # the resulting state of each collected import
         self._imported: set[int] = set()  # topic numbers
@@ -56,7 +54,7 @@ class BulkWriter:
         """Returns whether the instance is empty, and its content small. Raises CorruptRow."""
         if len(content.batches.batches) > _ENTRY_COMMANDS or content.ByteSize() > _ENTRY_BYTES:
             return False
-        return self._is_enabled and number not in self._imported and self._store.is_new(number)
+        return number not in self._imported and self._store.is_new(number)
 
     async def add_import(self, topic: Topic, commands: Sequence[c.Command]) -> bool:
         """Adds all commands of an instance that `may_import` has accepted."""
@@ -83,7 +81,7 @@ class BulkWriter:
     ) -> bool:
         """Adds an encoded command of a mirror's source, if it opens or appends to a parked copy.
         `data` continues with `shared_batch`, whose consecutive commands get their own entry."""
-        if not self._is_enabled or len(data) > _ENTRY_BYTES:
+        if len(data) > _ENTRY_BYTES:
             return False
         if shared_batch != self._shared_batch:
             await self.send()

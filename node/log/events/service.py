@@ -15,7 +15,6 @@ from functools import partial
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, peer_method
 from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
@@ -65,10 +64,6 @@ class EventLog:
         tasks.start(self._writer.run(), name="event log")
         tasks.start(self._collect_when_due(), name="event tallies")
 
-    @property
-    def is_enabled(self) -> bool:
-        return self._router.catalog.counters.machine_version >= features.EVENT_LOG
-
     def tally(self, describe: Describe, messages: int, *arguments: Hashable) -> None:
         """Counts dropped messages cheaply. Soon after, `describe(*arguments)` is called once for
         all of them, and returns their event if they deserve one."""
@@ -94,7 +89,7 @@ class EventLog:
         """Counts the target's messages, or returns None unless all its partitions answer soon."""
         group_ids = target.topic.group_ids
         row = target.subscription
-        if not self.is_enabled or any(map(self._router.is_leaderless, group_ids)):
+        if any(map(self._router.is_leaderless, group_ids)):
             return None
         request = CountMessagesRequest(subscription_id=row.subscription_id if row else "")
         total = MessageCount()
@@ -114,8 +109,7 @@ class EventLog:
         """Has every live node write what it has collected."""
         cluster = self._cluster
         nodes = [cluster.node_id, *filter(cluster.is_alive, cluster.peers)]
-        if self.is_enabled:
-            await ask_all(nodes, lambda n: cluster.calls.try_ask(n, _FLUSH, Empty(), 2 * WAIT_S))
+        await ask_all(nodes, lambda n: cluster.calls.try_ask(n, _FLUSH, Empty(), 2 * WAIT_S))
 
     async def _serve_flush(self, _request: Empty) -> Empty:
         await self.flush()

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn
 
-from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, TokenBucket
 from node.base.background.timing import SLOW_RETRY_S, retry, wait_at_most
 from node.base.counters import NodeCounters
@@ -190,8 +189,6 @@ class EventLogWriter:
             if event.deleted and event.caller == BROKER and event.messages > 0:
                 name = f"{event.resource.namespace}/{event.resource.name}"
                 logger.info("deleted %r with %d messages: %s", name, event.messages, event.detail)
-        if self._cluster.catalog.counters.machine_version < features.EVENT_LOG:
-            return
         self._writer = replace(self._writer, sequence=self._writer.sequence + 1)
         command = RecordEvents(writer=self._writer, events=tuple(events), is_awaited=is_awaited)
         propose = partial(self._cluster.controller.propose, command)

@@ -17,7 +17,6 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
@@ -56,9 +55,8 @@ class GrowthDriver:
         self.router.watch_catalog(self._wake)
         self.tasks.start(while_leading(self.cluster.machine, self._finish_all), name="growth")
 
-    async def check(self, topic: Topic, partitions: int) -> None:
+    def check(self, topic: Topic, partitions: int) -> None:
         """Raises RequestRefused unless the topic could grow to this many partitions now."""
-        await self.router.ensure_cluster_version(features.GROWTH)
         catalog = self.access.catalog
         command = self._begin_command(topic, partitions)
         if (refused := refuse_growth(catalog, topic, partitions, command.assignment)) is not None:
@@ -158,7 +156,6 @@ class GrowthDriver:
     async def _fence_here(
         self, local: LocalReplica, request: own.FenceRequest
     ) -> own.FenceResponse:
-        await self.router.ensure_machine_version(local, features.GROWTH)
         reply = await propose(local, FenceSlotMap(local.store.stamp(), request.partition_epoch))
         assert isinstance(reply, SlotMapFenced), f"{reply!r} to a FenceSlotMap"
         return own.FenceResponse(boundary_offset=reply.boundary_offset)

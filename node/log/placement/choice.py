@@ -6,7 +6,6 @@ It therefore has the replication factor of those groups.
 
 from __future__ import annotations
 
-from cluster import features
 from cluster.api import Cluster
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.assignment import assign_replicas
@@ -83,10 +82,6 @@ def _sharing_refusal(
     catalog: TopicCatalog, config: pb.TopicConfig, by_policy: int
 ) -> RequestRefused | None:
     """Returns why a topic cannot be shared. `by_policy` is a policy's replication factor, or 0."""
-    if catalog.counters.machine_version < features.SHARED_GROUPS:
-        text = "shared placement needs a newer version of quorumq on all nodes"
-        feature = f"machine_version_{features.SHARED_GROUPS}"
-        return RequestRefused("FEATURE_NOT_ENABLED", text, feature=feature)
     why: str | None
     if config.partitions > 1:
         why = "a shared topic has one partition"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
@@ -72,8 +71,6 @@ class PendingReplication:
         """Returns the topics with their new factors."""
         catalog = self._access.catalog
         due = list[tuple[Topic, int]]()
-        if catalog.counters.machine_version < features.PENDING_REPLICATION:
-            return due
         has_policies = policies_of(catalog).sets("replication_factor")
         async for topic in PacedItems(catalog.topics(with_internal=True), MATCHED_PER_TURN):
             if read_only_refusal(catalog, topic.number) is not None:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.log.read.offsets import Offsets
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import bad_config
 from node.store.metadata.topics.topic_settings import TIERING_FIELDS
@@ -22,25 +20,23 @@ class TieringChecks:
     """Checks settings against the remote store, and assumes that all nodes have the same
     `remote_store` as this one. Its methods raise RequestRefused."""
 
-    router: PartitionRouter
     offsets: Offsets
     has_store: bool
 
-    async def require_store(self, field: str) -> None:
+    def require_store(self, field: str) -> None:
         if not self.has_store:
             raise bad_config(field, "tiered storage needs the setting remote_store on all nodes")
-        await self.router.ensure_cluster_version(features.TIERING)
 
-    async def check_limits(self, old: _Settings | None, new: _Settings, message: str) -> None:
+    def check_limits(self, old: _Settings | None, new: _Settings, message: str) -> None:
         """Requires a store if a local retention is set or changed. An unchanged one is accepted,
         because a restore may have brought it to nodes without a store."""
         for name in TIERING_FIELDS:
             if getattr(new, name) not in (0, getattr(old, name, 0)):
-                await self.require_store(f"{message}.{name}")
+                self.require_store(f"{message}.{name}")
 
     async def check_change(self, topic: Topic, settings: bytes, deadline: Deadline) -> None:
         old, new = map(pb.TopicConfig.FromString, (topic.settings, settings))
-        await self.check_limits(old, new, "config")
+        self.check_limits(old, new, "config")
         enables_compaction = new.compaction and not old.compaction
         if not enables_compaction:
             return

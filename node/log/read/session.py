@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_at_most
@@ -505,8 +504,6 @@ class ReadSession:
         responses = source.take()
         at = cursor.next_offset
         if at == before or (responses and responses[-1].delivery.next_offset in (0, at)):
-            return responses
-        if self._node.router.catalog.counters.machine_version < features.GROWTH:
             return responses
         gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
         return [*responses, wire.ReadResponse(delivery=gap)]

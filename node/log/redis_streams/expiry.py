@@ -20,7 +20,6 @@ from math import inf
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import (
     Cluster,
     ProposalLost,
@@ -96,7 +95,6 @@ class StreamExpiry:
         """Makes any change to a stream, and resets its timer if the deadline may have moved."""
         change = request.change
         if change.expiry_rules:
-            await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
             for rule in change.expiry_rules:
                 if not rule.is_relative and NEVER < rule.ms <= _passed_ms(local):
                     rule.ms = EXPIRED

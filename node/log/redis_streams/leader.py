@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from itertools import filterfalse
 from typing import cast
 
-from cluster import features
 from cluster.api import Throttled
 from node.base.records.ingest import Ingested, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
@@ -99,7 +98,6 @@ class RedisStreamLeader:
 
     async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
         """Proposes one change of a stream, or returns the stored result if it is a repeat."""
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         if request.topic and may_miss_renaming(self._router, local):
             await catch_up(self._access, local)
         change = request.change
@@ -212,7 +210,6 @@ class RedisStreamLeader:
             raise LeaderNotReady("the stream has just been renamed")
 
     async def _begin_read(self, local: LocalReplica) -> None:
-        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
         await local.group.read_index()
         await _await_transactions(local.store)
 
@@ -415,8 +412,6 @@ def add_needed_offset(
     """
     catalog = router.catalog
     machine = local.store.machine
-    if machine.machine_version < features.ACKED_BY_ALL:
-        return
     positions = {name: known.position for name, known in machine.positions.items()}
     for row in catalog.consuming_subscriptions(local.topic):
         if row.subscription_id not in positions and machine.queues.get(row.subscription_id) is None:

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import NotLeader, RandomSource
 from cluster.controller.commands import Done
 from node.base.background.timing import poll_until
@@ -52,7 +51,6 @@ class StreamRenaming:
     ) -> bool:
         """Returns False if the new name is taken and the request `replaces` nothing. `check` may
         refuse the renamed and the replaced topic. Raises RequestRefused."""
-        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         catalog = self._access.catalog
         source_per_attempt = list[Topic]()
         renaming_id = self._random.randrange(1, 1 << 64).to_bytes(8)
@@ -90,7 +88,6 @@ class StreamRenaming:
 
     async def _settle_here(self, local: LocalReplica, _request: Empty) -> Empty:
         """Makes the leader learn the new name, and log its settings version."""
-        await self._router.ensure_machine_version(local, features.KEY_EXPIRY)
         await catch_up(self._access, local)
         if (topic := self._access.catalog.topic(local.topic)) is not None:
             change = pb.EntryChange(writer=_RENAMER, number=topic.settings_version)

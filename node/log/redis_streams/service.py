@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, RandomSource
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
@@ -199,20 +198,15 @@ class RedisStreamService:
     async def read(
         self, group_id: int, request: pb.ReadEntriesRequest, deadline: Deadline
     ) -> pb.EntryPage:
-        await self.ensure_version()
         return await self._router.ask(group_id, self._read, request, deadline)
 
     async def describe(
         self, group_id: int, request: pb.DescribeEntriesRequest, deadline: Deadline
     ) -> pb.EntriesDescription:
-        await self.ensure_version()
         return await self._router.ask(group_id, self._describe, request, deadline)
 
     async def deadline(self, group_id: int, deadline: Deadline) -> pb.StreamDeadline:
         return await self._router.ask(group_id, self._deadline, Empty(), deadline)
-
-    async def ensure_version(self) -> None:
-        await self._router.ensure_cluster_version(features.REDIS_STREAMS)
 
     async def stop(self, *, within_s: float) -> None:
         """Accepts no more entries, and lets the queued ones finish."""
@@ -235,7 +229,6 @@ class RedisStreamService:
         self, group_id: int, writer: int, request: pb.ChangeEntriesRequest, deadline: Deadline
     ) -> pb.EntryResult:
         """Numbers a change and sends it to the leader, which recognizes retries by that number."""
-        await self.ensure_version()
         self._first_writer = self._first_writer or self._random.randrange(1, 1 << 63)
         request.change.writer = self._first_writer + writer
         request.change.number = next(self._numbers)

@@ -23,7 +23,6 @@ from math import inf
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, peer_method
 from cluster.controller.commands import CatalogReason, CatalogRefused
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -170,14 +169,7 @@ class StoreOwnership:
         state = self._read_note()
         own = state.directories.get(self.cluster.node_id)
         is_in_use = self.agreement.is_in_use
-        return (
-            is_in_use,
-            self._is_enabled,
-            self._is_recovered(),
-            state.epoch,
-            state.later_object,
-            own,
-        )
+        return is_in_use, self._is_recovered(), state.epoch, state.later_object, own
 
     def _is_recovered(self) -> bool:
         """Returns whether the controller was recovered by force since ownership was taken. The
@@ -202,7 +194,7 @@ class StoreOwnership:
         the note lists for it, so nodes can be replaced. The new directories are then recorded."""
         listed = self._read_note().directories
         own = await self._own_directory(Empty())
-        may_record = self._is_enabled and self.agreement.is_in_use
+        may_record = self.agreement.is_in_use
         if listed.get(self.cluster.node_id) == own or not (may_record or own.is_salvaged):
             return ""
         directories = await self._ask_directories()
@@ -239,7 +231,7 @@ class StoreOwnership:
         if self.agreement.is_in_use:
             await self.require_recent()
             return
-        directories = await self._ask_directories() if self._is_enabled else {}
+        directories = await self._ask_directories()
         await self._update_note(lambda state: self._record_directories(state, directories))
 
     # --- claims ----------------------------------------------------------------------------------
@@ -298,7 +290,7 @@ class StoreOwnership:
         """A node that has written since the note last changed renews when the note is RENEW_BUSY_S
         old. Otherwise only the controller's leader renews, at `_renew_at`."""
         note = self._note()
-        if self.refusal or note is None or not self._is_enabled:
+        if self.refusal or note is None:
             return False
         age_s = abs(self.cluster.time.now_ms() - note.modified_at_ms) / 1000
         if self._changed_revision == note.revision and age_s >= RENEW_BUSY_S:
@@ -361,10 +353,6 @@ class StoreOwnership:
         return self.cluster.platform.random.randrange(2, 1 << 63)
 
     # --- the catalog's note ----------------------------------------------------------------------
-
-    @property
-    def _is_enabled(self) -> bool:
-        return self.catalog.counters.machine_version >= features.REMOTE_OWNERS
 
     def _note(self) -> StoredObject | None:
         return self.catalog.object_by_name(NODE_KIND, REMOTE_STORE_NOTE)

@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from cluster.api import (
     Cluster,
     ControllerUnavailable,
@@ -39,7 +38,6 @@ from node.log.tiering.led import LedPartition
 from node.log.tiering.names import Upload, group_folder, segment_name
 from node.log.tiering.ownership import NotOwner, StoreOwnership
 from node.partition.commands import UNSTAMPED, Offload, RemoteSegment
-from node.partition.mirrors.table import Role
 from node.store.metadata.partition_router import propose
 from node.store.objects.store import WRITE_PAUSE_S, StoreFailed
 from node.store.replica import offloads
@@ -200,10 +198,6 @@ class Uploader:
         store = led.local.store
         local_bytes, local_ms = led.limits
         if not led.is_current or not (local_bytes or local_ms):
-            return None
-        is_copy = store.machine.mirror.role == Role.COPY  # It has the version of its source.
-        versioned = self.cluster.catalog.counters if is_copy else store.machine
-        if versioned.machine_version < features.TIERING:
             return None
         draft = due_segment(store, local_bytes=local_bytes, local_ms=local_ms, after=after)
         return None if draft is None or led.awaits_more(after) else draft

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
@@ -88,7 +87,6 @@ class BackupExporter:
         tasks: TaskGroup,
     ) -> None:
         self._transactions = transactions
-        self._router = router
         self._access = access
         self._captures = Captures(cluster, tasks)
         self.shared = SharedExporter(cluster, router, access)
@@ -283,13 +281,10 @@ class BackupExporter:
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
         """Returns the values by which a backup notices new dead letters and transactions."""
-        if self._access.catalog.counters.machine_version >= features.ROUTED_LETTERS:
-            # A new partition begins at an old version, at which backups must watch its letters.
-            await self._router.ensure_machine_version(local, features.ROUTED_LETTERS)
         await local.group.read_index()
         machine = local.store.machine
         version = machine.machine_version
-        numbers_letters = version >= features.ROUTED_LETTERS and not any(
+        numbers_letters = not any(
             machine.origins.unnumbered(version, queue) for queue in machine.queues
         )
         return pb.InspectPartitionResponse(

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Sized
 from dataclasses import replace
 from typing import Any
 
-from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from node.base.rpc.call import Call, Deadline
@@ -73,11 +72,6 @@ class BackupImporter:
         rows: tuple[Subscription, ...] = _rows_of(request.subscriptions)
         _checked_backup_id(request.backup_id)
         _check_topic(request.topic, self._catalog)
-        await self._require_version(deadline)
-        if request.topic.growths:
-            await self._router.ensure_cluster_version(features.GROWTH)
-        if request.topic.is_shared:
-            await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         created = await self._access.command(
             lambda: self._create_command(request), t.TopicCreated, deadline
         )
@@ -106,12 +100,7 @@ class BackupImporter:
             acls=_rows_of(rows.acls),
             quotas=_rows_of(rows.quotas),
         )
-        await self._require_version(deadline)
-        if any(token.signing_secret for token in command.tokens):
-            await self._router.ensure_cluster_version(features.ACCESS_KEYS)
-        if command.acls:
-            version = max(row.rule.machine_version for row in command.acls)
-            await self._router.ensure_cluster_version(version)
+        await self._access.current(deadline)
         existing_objects = await self._import_objects(_rows_of(rows.objects), deadline)
         existing_objects += await self._import_topology(rows, deadline)
         await self._access.command(lambda: command, c.Done, deadline)
@@ -130,7 +119,6 @@ class BackupImporter:
         """Imports objects. Returns the kind and name of each that conflicts with a stored one."""
         if not rows:
             return []
-        await self._router.ensure_cluster_version(features.PROTOCOLS)
         await self._access.command(lambda: ImportObjects(objects=rows), c.Done, deadline)
         conflicts = []
         for row in rows:
@@ -146,7 +134,6 @@ class BackupImporter:
         command = ImportTopology(
             exchanges=_rows_of(rows.exchanges), bindings=_rows_of(rows.bindings)
         )
-        await self._router.ensure_cluster_version(features.ROUTING)
         await self._access.command(lambda: command, TopologyChanged, deadline)
         conflicts = []
         for row in command.exchanges:
@@ -165,7 +152,7 @@ class BackupImporter:
     async def end_restore(self, request: pb.EndRestoreRequest, call: Call) -> pb.EndRestoreResponse:
         """Makes a hidden topic visible if all its partitions are complete, or discards it."""
         deadline = Deadline.of(call)
-        await self._require_version(deadline)
+        await self._access.current(deadline)
         topic = None if request.discards else self._topic(request.topic_id)
         if topic is not None and topic.is_hidden:
             asked = pb.ImportPartitionRequest()  # An empty request only returns the progress.
@@ -179,10 +166,6 @@ class BackupImporter:
         command = r.EndHiddenTopic(topic_id=request.topic_id, discards=request.discards)
         await self._access.command(lambda: command, c.Done, deadline)
         return pb.EndRestoreResponse()
-
-    async def _require_version(self, deadline: Deadline) -> None:
-        await self._access.current(deadline)
-        await self._router.ensure_cluster_version(features.RESTORE)
 
     def _topic(self, topic_id: str) -> Topic:
         if (topic := self._catalog.topic_by_id(topic_id)) is None:
@@ -235,7 +218,6 @@ class BackupImporter:
         distinct = {(row.settings, row.replication_factor): row for row in rows.topics}
         for row in distinct.values():
             _check_topic(row, self._catalog)
-        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         topics = _hidden_topics(self._catalog, rows)
         first = rows.topics[0]
 
@@ -310,7 +292,6 @@ class BackupImporter:
         self, request: pb.EndSharedRestoreRequest, call: Call
     ) -> pb.EndSharedRestoreResponse:
         _check_count("topics", len(request.numbers), TOPICS_MAX)
-        await self._router.ensure_cluster_version(features.SHARED_GROUPS)
         if not request.discards:
             asked = pb.ImportInstancesRequest(
                 instances=(pb.BackupInstance(number=number) for number in request.numbers)

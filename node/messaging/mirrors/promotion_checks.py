@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster import features
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -34,11 +33,9 @@ async def promotion_impact(
     context: MirrorContext, row: StoredMirror, expected: list[Policy] | None = None
 ) -> PolicyImpact | None:
     """Estimates what retention and expiry here would delete once the mirror ends, apart from the
-    effect of the `expected` policies. Returns None if it has ended, or if some nodes are too old to
-    answer."""
-    catalog = context.catalog
+    effect of the `expected` policies. Returns None if it has ended."""
     deadline = Deadline(_ESTIMATE_TIMEOUT_S)
-    if row.phase not in FOLLOWING_PHASES or catalog.counters.machine_version < features.ARRIVALS:
+    if row.phase not in FOLLOWING_PHASES:
         return None
     if drained := drained_subscriptions(row.position):
         return await context.arrivals.of_ended_drain(sorted(drained), deadline)

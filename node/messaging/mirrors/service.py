@@ -20,7 +20,6 @@ from dataclasses import replace
 from functools import partial
 from urllib.parse import urlsplit
 
-from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -111,7 +110,6 @@ class MirrorService:
         driver = self._driver(request.config)
         _check_creation(request)
         await self._context.access.current(deadline)
-        await self._context.router.ensure_cluster_version(features.MIRRORS)
         if isinstance(driver, DrainingDriver) and not request.config.allow_data_loss:
             request.config.allow_data_loss = False  # It is absent in the drains of older releases.
         row = StoredMirror(

@@ -186,8 +186,7 @@ class PlannedRouting:
             return receivers if settings.dead_letter_topic else None
         namespace, queue = names
         letter = dead_letter(record, queue, reason, DeathOrigin(), rules.dead_letter_routing_key)
-        version = catalog.counters.machine_version
-        plan = RoutePlan(catalog, namespace, rules.dead_letter_exchange, {0: letter}, version)
+        plan = RoutePlan(catalog, namespace, rules.dead_letter_exchange, {0: letter})
         await plan.resolve(self)
         reached = [one for one in plan.destinations.values() if one.bits]
         for destination, topic in ((one.queue, one.topic) for one in reached):
@@ -220,5 +219,4 @@ class PlannedRouting:
         return [row for topic in sorted(receivers.topics) for row in self._catalog.queues_of(topic)]
 
     def _waits(self, source: Subscription) -> bool:
-        version = self._catalog.counters.machine_version
-        return settings_with_policies(self._catalog, source).is_at_least_once(version)
+        return settings_with_policies(self._catalog, source).is_at_least_once

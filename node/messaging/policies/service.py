@@ -15,7 +15,6 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
@@ -63,11 +62,11 @@ class PolicyService:
 
     async def set(self, request: pb.SetPolicyRequest, deadline: Deadline) -> pb.SetPolicyResponse:
         policy = request.policy
-        await self.prepare(policy)
+        self.prepare(policy)
         await self.objects.refresh(deadline)
         former = self._stored(policy)
         old = former.settings if former else None
-        await self.tiering.check_limits(old, policy.settings, "policy.settings")
+        self.tiering.check_limits(old, policy.settings, "policy.settings")
         existed = self._row_of(policy) is not None
         successors, impact = await self._check_change(request, policy, deadline)
         if not request.validate_only:
@@ -94,13 +93,12 @@ class PolicyService:
             await self.spread()
         return pb.DeletePolicyResponse(existed=True, impact=impact)
 
-    async def prepare(self, policy: pb.Policy) -> None:
+    def prepare(self, policy: pb.Policy) -> None:
         """Checks the policy of a request, and fills in its defaults."""
         policy.target = policy.target or pb.POLICY_TARGET_ALL
         clear_scope(policy)
         check_policy(policy)
-        await self.router.ensure_cluster_version(features.POLICIES)
-        policy.matching = await self._storable_matching(policy)
+        policy.matching = policy.matching or pb.POLICY_MATCHING_NATIVE
 
     async def plan(
         self,
@@ -128,16 +126,6 @@ class PolicyService:
             inherit(successor, former, now_ms)
         catalog.change_policies((), successors)
         return successors
-
-    async def _storable_matching(self, policy: pb.Policy) -> pb.PolicyMatching:
-        """Returns the matching rule to store. It is UNSPECIFIED while older nodes know no other."""
-        try:
-            await self.router.ensure_cluster_version(features.POLICY_QUEUE_TYPES)
-        except RequestRefused as error:
-            if error.reason != "FEATURE_NOT_ENABLED":
-                raise
-            return pb.POLICY_MATCHING_UNSPECIFIED
-        return policy.matching or pb.POLICY_MATCHING_NATIVE
 
     async def _check_change(
         self,

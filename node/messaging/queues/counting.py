@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.api import OF_ONE_GROUP, Cluster, NotLeader, peer_method
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Call, Deadline
@@ -184,7 +183,7 @@ class QueueCounter:
         machine = local.store.machine
         if listed.is_stream:
             return None if machine.redrives.has_returned else stream_counts(catalog, local)
-        if machine.machine_version < features.ACCOUNTS:
+        if not machine.has_accounts:
             return None  # Its leader first has to begin the accounts.
         if read_only_refusal(catalog, local.topic) is not None:
             queue = machine.queues.get(stored_id(catalog, local, listed.subscription_id))

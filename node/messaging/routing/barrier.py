@@ -31,7 +31,6 @@ from typing import NoReturn, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
@@ -122,8 +121,7 @@ class TopologyBarrier:
         """Returns when no node routes by an older catalog than this one's, within about LEASE_S."""
         catalog = self._cluster.catalog
         version = catalog.version
-        # No node routes in an older cluster, whose leader may not know these calls.
-        if version <= self._spread_version or catalog.counters.machine_version < features.ROUTING:
+        if version <= self._spread_version:
             return
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):

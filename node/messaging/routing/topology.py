@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 
-from cluster import features
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import SLOW_RETRY_S, retry
@@ -29,7 +28,6 @@ from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.hashing import check_weight
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.model import QUEUE_KIND
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.routing import commands as r
 from node.store.metadata.routing.model import (
     DEFAULT_EXCHANGE,
@@ -52,7 +50,6 @@ class RoutingTopology:
 
     def __init__(
         self,
-        router: PartitionRouter,
         access: CatalogAccess,
         queues: QueueDirectory,
         transient: TransientDirectory,
@@ -60,7 +57,6 @@ class RoutingTopology:
         tasks: TaskGroup,
     ) -> None:
         self._catalog = access.catalog
-        self._router = router
         self._access = access
         self._queues = queues
         self._transient = transient
@@ -69,17 +65,9 @@ class RoutingTopology:
 
     async def refresh(self, deadline: Deadline) -> bool:
         """Catches up with the controller. Returns False if it does not answer soon."""
-        await self._router.ensure_cluster_version(features.ROUTING)
         return await self._access.fresh(deadline)
 
-    async def join(self, version: int = features.ROUTING) -> None:
-        """Returns when this node either has a lease or is cut off from the controller. The caller
-        may need a later machine `version` than routing does."""
-        await self._router.ensure_cluster_version(version)
-        await self._barrier.join()
-
     async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
-        await self._router.ensure_cluster_version(features.ROUTING)
         if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):
             await self._access.current(deadline)
         return self._existing(namespace, name)
@@ -88,11 +76,6 @@ class RoutingTopology:
         """Returns whether the exchange is new."""
         if wanted.name == DEFAULT_EXCHANGE:
             raise default_exchange_refusal()
-        if wanted.is_delayed or wanted.kind is ExchangeKind.CONSISTENT_HASH:
-            await self._router.ensure_cluster_version(features.PLUGIN_EXCHANGES)
-        await self._router.ensure_cluster_version(features.ROUTING)  # A new cluster has none yet.
-        if self._catalog.counters.machine_version < features.STORED_DECLARATIONS:
-            wanted = replace(wanted, arguments_json="")
 
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
@@ -231,7 +214,6 @@ class RoutingTopology:
                 raise _NoChange
             return command
 
-        await self._router.ensure_cluster_version(features.ROUTING)
         try:
             count = (await self._access.command(required, r.TopologyChanged, deadline)).count
         except _NoChange:

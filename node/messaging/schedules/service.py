@@ -14,12 +14,10 @@ from collections.abc import Callable, Iterable
 from copy import deepcopy
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.api import ClusterTime, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.messaging.queues.replicated.directory import QueueDirectory
-from node.messaging.schedules.cron import ACTIVEMQ_PREFIX
 from node.messaging.schedules.directory import Schedule, ScheduleDirectory
 from node.messaging.schedules.occurrences import check_accepted, stored_record
 from node.messaging.schedules.pending import outcome_of
@@ -51,7 +49,7 @@ def schedule_key(namespace: str, schedule_id: str) -> str:
 
 @dataclass(eq=False)
 class ScheduleService:
-    """Its methods raise RequestRefused, with FEATURE_NOT_ENABLED while a node is too old."""
+    """Its methods raise RequestRefused."""
 
     router: PartitionRouter
     objects: CatalogObjects
@@ -79,9 +77,6 @@ class ScheduleService:
         topic name. `check` sees the topic that stores the occurrences, and may refuse it. With
         `awaited_session`, a new schedule is pending until that session's transaction commits.
         `is_restricted` applies the limits per principal to the creator."""
-        # Older nodes do not know the prefix that selects ActiveMQ's dialect of cron.
-        if self.router.catalog.counters.machine_version < features.ACTIVEMQ_CRON:
-            request.timing.cron = request.timing.cron.removeprefix(ACTIVEMQ_PREFIX)
         stored = self._stored_schedule(request, creator, awaited_session)
         key = schedule_key(request.namespace, stored.schedule_id)
         existing: list[Schedule] = []  # `make` appends the schedule that has the key, if any.
@@ -104,8 +99,6 @@ class ScheduleService:
                 request_id=request_id,
             )
 
-        version = features.PENDING_SCHEDULES if awaited_session else features.SCHEDULES
-        await self.router.ensure_cluster_version(version)
         while (row := await self.objects.write(make, deadline)) is None:
             if await self._is_repeat(existing[-1], stored, deadline):
                 return existing[-1], True
@@ -115,7 +108,6 @@ class ScheduleService:
 
     async def unfinished(self, deadline: Deadline) -> Iterable[Schedule]:
         """Returns the active schedules, from this node's catalog if the controller is silent."""
-        await self.router.ensure_cluster_version(features.SCHEDULES)
         await self.objects.refresh(deadline)
         return (
             one for one in self.directory.all().values() if one.next_at_ms and not one.is_pending
@@ -133,7 +125,6 @@ class ScheduleService:
             was_running = schedule.next_at_ms > 0
             return schedule.row
 
-        await self.router.ensure_cluster_version(features.SCHEDULES)
         return await self.objects.delete(find, deadline) and was_running
 
     async def remove(self, schedule: Schedule, deadline: Deadline) -> bool:

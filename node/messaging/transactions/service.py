@@ -66,7 +66,7 @@ class TransactionService:
             planner=StepPlanner(router, access, positions, refused, random),
             produce=produce,
             groups=copies.group_requests,
-            transient=TransientCopies(router.catalog, coordinators, copies, prepared, tasks),
+            transient=TransientCopies(coordinators, copies, prepared, tasks),
             counters=counters,
             tasks=tasks,
         )

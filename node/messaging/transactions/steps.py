@@ -19,7 +19,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S, wait_at_most
 from node.base.counters import NodeCounters
@@ -116,8 +115,7 @@ class StepRunner:
         commits = step.end == pb.TRANSACTION_END_COMMIT
         # A backup reads schedules from the catalog, so even one command must wait for its hold.
         has_schedules = may_be_awaited(caller.key)
-        version = self.router.catalog.counters.machine_version
-        command.always_obeys_holds = has_schedules and version >= features.HELD_SCHEDULES
+        command.always_obeys_holds = has_schedules
         is_only_step = commits and not step.step
         begin = own.BeginStep(
             step=step.step,

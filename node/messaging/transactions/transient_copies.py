@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import RETRY_S
@@ -22,7 +20,6 @@ from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.routing.copies import CopySender, RoutedMessage
 from node.messaging.transactions.coordinators import Coordinators
 from node.partition.coordinator import rows
-from node.store.metadata.topics.tables import TopicTables
 from node.v1 import transactions_pb2 as own
 
 HELD_BYTES_MAX = 64 << 20
@@ -35,8 +32,6 @@ class _SentCopies:
 
     size: int = 0
     targets: dict[TransientTarget, None] = field(default_factory=dict)
-    # Before features.PREPARED_COPIES, the messages wait here, and a full queue drops them.
-    unsent: list[RoutedMessage] = field(default_factory=list)
 
 
 @dataclass(eq=False, repr=False)
@@ -47,7 +42,6 @@ class TransientCopies:
     the coordinator. The methods name a transaction by any command of one of its steps.
     """
 
-    catalog: TopicTables
     coordinators: Coordinators
     copies: CopySender
     prepared: PreparedCopies
@@ -75,9 +69,6 @@ class TransientCopies:
         sent = self._sent.setdefault(name, _SentCopies())
         sent.size += size
         self._held_bytes += size
-        if self.catalog.counters.machine_version < features.PREPARED_COPIES:
-            sent.unsent += messages
-            return
         for route in {message.route: None for message in messages}:
             sent.targets.update(dict.fromkeys(route.targets))
         for refused in await self.copies.store(messages, deadline, name):
@@ -101,11 +92,6 @@ class TransientCopies:
         report, so that its caller's later messages do not overtake these."""
         if (sent := self._sent.get(name)) is None:
             return
-        unsent = sent.unsent
-        sent.unsent = []
-        if unsent and is_committed:
-            with suppress(RequestRefused):
-                await self.copies.store(unsent, Deadline(HOLD_S))
         await self.prepared.report(name, sent.targets, is_committed=is_committed)
         if self._sent.get(name) is sent:
             self._held_bytes -= self._sent.pop(name).size

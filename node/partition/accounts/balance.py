@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cluster import features
 from node.partition.accounts.account import NO_REMOVALS, Account, RemovalHistory, Totals
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
@@ -94,7 +93,7 @@ def stable_position(machine: Partition, subscription_id: str) -> int:
 
 def start_queue_account(machine: Partition, queue: Queue, *, is_late: bool = False) -> None:
     """Starts counting, with the queue's present records as the received ones."""
-    if machine.machine_version >= features.ACCOUNTS:
+    if machine.has_accounts:
         untouched_from = max(queue.cursor, max(queue.cancelled, default=-1) + 1)
         records = remaining_records(machine, queue)
         queue.account = _new_account(machine, records, untouched_from, is_late)
@@ -105,8 +104,7 @@ def start_stream_account(
     machine: Partition, subscription_id: str, *, is_late: bool = False
 ) -> None:
     """Starts the account of a stream that has a position and no account yet."""
-    has_accounts = machine.machine_version >= features.ACCOUNTS
-    if not has_accounts or machine.accounts.get(subscription_id) is not None:
+    if not machine.has_accounts or machine.accounts.get(subscription_id) is not None:
         return
     if machine.positions.get(subscription_id) is not None:
         position = max(stable_position(machine, subscription_id), machine.first_offset)

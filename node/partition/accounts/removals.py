@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import NamedTuple
 
-from cluster import features
 from node.partition.accounts import balance
 from node.partition.accounts.account import Account, Cause, Range, with_total
 from node.partition.accounts.table import POOL_ID
@@ -182,7 +181,7 @@ class Deletion:
 
 def note_deletion(machine: Partition, cause: Cause, ranges: Sequence[Range]) -> None:
     """Remembers why the records of sorted ranges have left the partition."""
-    if machine.machine_version >= features.ACCOUNTS:
+    if machine.has_accounts:
         table = machine.accounts
         _, end = ranges[-1]
         table.deletions = table.deletions.added(ranges, end, cause, False, machine.wall_time_ms)

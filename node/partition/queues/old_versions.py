@@ -1,6 +1,6 @@
 """Keeps the queue rules that apply only under old machine versions.
 
-A cluster runs under them until all its nodes are upgraded, and old logs are replayed under them.
+Old logs are replayed under them, and a rolling upgrade keeps the latest ones until it ends.
 """
 
 from __future__ import annotations

@@ -68,8 +68,7 @@ class KafkaCoordinators(KafkaModule):
         """Every node forwards to the coordinator, so naming its node only saves a hop."""
         await asyncio.sleep(0)
         try:
-            await self._transactions.check_available(call.context)
-            node_id = self._transactions.coordinator_node(key, call.context)
+            node_id = await self._transactions.coordinator_node(key, call.context)
         except RequestRefused as refused:
             code = call.fail(transaction_code(refused, knows_fenced=False))
             return _failed(code, refused.error.message)

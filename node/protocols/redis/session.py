@@ -187,9 +187,8 @@ class ClientSession:
     # --- keys
 
     async def prepare(self, keys: Sequence[bytes]) -> None:
-        """Learns of new partitions that the keys may name. Raises RequestRefused, also while
-        the cluster has nodes that do not support streams."""
-        await self.keys.ensure_version()
+        """Learns of new partitions that the keys may name. Raises RequestRefused."""
+        await self.keys.join()
         numbered = [key for key in keys if b"#" in key]
         if not numbered:
             return

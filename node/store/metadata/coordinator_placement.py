@@ -11,7 +11,7 @@ from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.commands import CreateTopic, TopicCreated
-from node.store.metadata.topics.model import COORDINATOR_VERSIONS, Topic
+from node.store.metadata.topics.model import Topic
 from quorumq.v1.admin_pb2 import TopicConfig
 
 COORDINATORS = 8
@@ -47,13 +47,12 @@ class CoordinatorPlacement:
     async def group_of(self, key: str, deadline: Deadline) -> int:
         """Returns the id of the key's coordinator, and creates the coordinators if there are none.
 
-        Raises RequestRefused, for example FEATURE_NOT_ENABLED while a node is too old.
+        Raises RequestRefused.
         """
         topic = self.known or await self.create(deadline)
         return group_among(topic.group_ids, key)
 
     async def create(self, deadline: Deadline) -> Topic:
-        await self._router.ensure_cluster_version(COORDINATOR_VERSIONS[self._name])
         config = TopicConfig(partitions=COORDINATORS)
         try:
             await self._access.command(

@@ -50,8 +50,7 @@ def confines_copies(tables: TopicTables) -> bool:
 
 
 def history_of(tables: TopicTables, original: History) -> dict[str, Any]:
-    """Returns the `History` fields as keyword arguments, or none while some node cannot store
-    them."""
+    """Returns the `History` fields as keyword arguments. Older commands replay without them."""
     if not confines_copies(tables):
         return {}
     keeps_sources = tables.counters.machine_version >= features.DENIED_SOURCES

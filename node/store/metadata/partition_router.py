@@ -15,7 +15,6 @@ from contextlib import suppress
 from functools import cache, lru_cache, partial
 from typing import Any, get_type_hints
 
-from cluster import features
 from cluster.api import (
     Cluster,
     ControllerUnavailable,
@@ -119,8 +118,7 @@ class PartitionRouter:
         if partition < topic.partitions or not is_possible:
             return topic
         topic = self.catalog.topic(topic.number) or topic
-        may_grow = self.catalog.counters.machine_version >= features.GROWTH
-        if may_grow and partition >= topic.partitions:
+        if partition >= topic.partitions:
             await self._refresh(deadline, f"partition {partition} of {topic.name}")
         return self.catalog.topic(topic.number) or topic
 
@@ -159,8 +157,7 @@ class PartitionRouter:
 
     async def settled(self, topics: Sequence[Topic], deadline: Deadline) -> list[Topic]:
         """Returns the topics once every growth that began before this call has finished."""
-        if self.catalog.counters.machine_version >= features.GROWTH:
-            await self._refresh(deadline, "the number of partitions")
+        await self._refresh(deadline, "the number of partitions")
         current = [self.catalog.topic(topic.number) or topic for topic in topics]
         return [
             await self.next_epoch(topic, deadline) if topic.pending_partitions else topic

@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from cluster import features
 from cluster.api import Group, NotLeader, Throttled
 from cluster.interfaces import Configuration
 from node.partition.commands import Append, Command
@@ -132,7 +131,7 @@ class InstanceGroup:
             InstanceCommand(store.number, command, header),
             merge_commands,
             expected_term=expected_term,
-            is_alone=_needs_own_entry(self.shared, len(data)),
+            is_alone=_needs_own_entry(len(data)),
         )
         store.proposed_index += 1
         store.proposed_bytes += len(data)
@@ -148,10 +147,9 @@ class InstanceGroup:
         return self.applied_index
 
 
-def _needs_own_entry(shared: SharedStore, size: int) -> bool:
+def _needs_own_entry(size: int) -> bool:
     """A large batch keeps its entry in the log, and must not hold the space of other queues."""
-    is_large = size >= retained_entries.REFERENCED_BYTES_MIN
-    return is_large or shared.machine.machine_version < features.PARKED_APPENDS
+    return size >= retained_entries.REFERENCED_BYTES_MIN
 
 
 def propose_parked(
@@ -164,7 +162,7 @@ def propose_parked(
         raise NotLeader("this replica does not lead")
     if host.gate is not None:
         host.gate(command.header)
-    is_alone = _needs_own_entry(shared, command.size)
+    is_alone = _needs_own_entry(command.size)
     with _counting_in_flight(shared, [command]):
         return host.propose_mergeable(
             command, merge_commands, expected_term=shared.leader_term, is_alone=is_alone

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from cluster import features
 from cluster.api import ClusterTime, RaftRefused
 from node.base.background.timing import wait_at_most
 from node.partition.mirrors.table import Role
@@ -31,7 +30,6 @@ class TimeCorrector:
         self._interval_s = interval_ms / 1000
         self._requested: dict[int, None] = {}
         self._has_requests = asyncio.Event()
-        self._has_warned = False
 
     def request(self, group_id: int) -> None:
         self._requested[group_id] = None
@@ -84,16 +82,6 @@ class TimeCorrector:
             return False
         command = store.clock.due_correction(store.machine) if store.leader_term else None
         if command is None:
-            return False
-        if store.machine.machine_version < features.TIME_CORRECTION:
-            if not self._has_warned:
-                logger.warning(
-                    "group %d: its time is ahead of the clock, so delays and expiry stall until"
-                    " all nodes support machine version %d",
-                    local.group_id,
-                    features.TIME_CORRECTION,
-                )
-            self._has_warned = True
             return False
         try:
             future = local.group.propose(codec.encode(command), expected_term=store.leader_term)

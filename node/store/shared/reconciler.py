@@ -16,7 +16,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from cluster import features
 from cluster.api import (
     OF_ONE_GROUP,
     Changes,
@@ -196,8 +195,6 @@ class _Reconciler:
                 )
 
     def _largest_backlog(self, number: int) -> int:
-        if self._catalog.counters.machine_version < features.PARKED_BACKLOGS:
-            return 0  # An older replica would ignore it, and have other pages.
         machine = self._store.instance(number).machine
         rows = self._catalog.consuming_subscriptions(number)
         progress = (read_progress(machine, id_in(machine, row)) for row in rows)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cluster import features
+from node.messaging.policies.service import PolicyService
 from node.protocols.amqp import methods as m
 from node.protocols.rabbitmq_import.definitions import Definition
 from node.protocols.rabbitmq_import.policy_json import policy_item, policy_of
@@ -140,9 +140,14 @@ def test_a_strategy_that_an_earlier_release_ignored_takes_effect(strategy):
 async def test_a_new_rule_asks_before_it_takes_a_dead_letter_exchange(
     cluster, channel, *, monkeypatch
 ):
+    def without_rule(service, policy, prepare=PolicyService.prepare):
+        """Stores a policy as releases before 0.5.0 did."""
+        prepare(service, policy)
+        policy.ClearField("matching")
+
     definition = {"dead-letter-exchange": "amq.fanout", "delivery-limit": 5}
     with monkeypatch.context() as patch:
-        patch.setattr(features, "POLICY_QUEUE_TYPES", features.MACHINE_VERSION + 1)
+        patch.setattr(PolicyService, "prepare", without_rule)
         await put(cluster, definition)
     assert await matched(cluster) == ["classic", "quorum"]
     policy = parsed({"pattern": "", "definition": definition})

@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from cluster import features
 from node.api.auth.messages import acl_rules
 from node.api.auth.rule_index import RuleIndex
 from node.api.names import escape
@@ -44,11 +43,9 @@ def test_an_escaped_byte_that_a_hash_cuts_short_is_no_dot():
         assert not matches(rule_on(f"shop/{word}.**"), word + ":" * 99)
 
 
-def test_one_asterisk_keeps_its_meaning_and_version():
+def test_one_asterisk_keeps_its_meaning():
     old, new = rule_on("shop/mail.*"), rule_on("shop/mail.**")
     assert matches(old, "mail:out")
-    assert old.machine_version < new.machine_version == features.GIVEN_PREFIXES
-    assert rule_on("consumer-group:mail.**").machine_version == features.KAFKA_SECURITY
     assert covers(old.topic, new.topic)
     assert not covers(new.topic, old.topic)
 

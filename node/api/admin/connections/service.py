@@ -28,7 +28,6 @@ _DESCRIBE = peer_method(
 _CLOSE = peer_method("connections.close", own.ConnectionEviction, own.ConnectionEvicted)
 _ID = re.compile(r"([0-9]{1,19})-[0-9a-f]{6}-[0-9]{1,18}")  # node, start time, connection number
 _KEY = re.compile(r"-?[0-9]{1,18}(?: [0-9]{1,18}){3}")  # a SortKey of local.py, in a page token
-_OLDER = "runs an older version that cannot list connections"
 
 
 class AdminConnections:
@@ -154,9 +153,7 @@ class AdminConnections:
         try:
             return await self._cluster.calls.ask_member(node_id, _PAGE, query, _ANSWER_TIMEOUT_S)
         except PeerError as error:
-            is_older = error.code == "UNIMPLEMENTED"
-            message = _OLDER if is_older else name_workers(str(error))
-            return pb.UnlistedNode(node_id=node_id, message=message, is_older=is_older)
+            return pb.UnlistedNode(node_id=node_id, message=name_workers(str(error)))
 
     @contextmanager
     def _asking(self, node_id: int, connection_id: str, reason: str) -> Iterator[None]:
@@ -164,8 +161,6 @@ class AdminConnections:
         try:
             yield
         except PeerError as error:
-            if error.code == "UNIMPLEMENTED":  # Only a newer process can have issued the id.
-                raise no_connection(connection_id) from error
             who = (
                 f"node {self._catalog.machine_of(node_id)}, which holds connection {connection_id}"
             )

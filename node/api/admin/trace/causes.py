@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from cluster import features
 from node.partition.accounts.account import Account, Cause, RemovedRange
 from node.partition.partition import Partition
 from quorumq.v1 import admin_pb2 as pb
@@ -41,7 +40,7 @@ def deleter_of(machine: Partition, offset: int) -> str:
     deletions = machine.accounts.deletions
     if (removed := deletions.find(offset)) is not None:
         return f"{_DELETERS[removed.cause]} {_when(removed)}"
-    is_known = machine.machine_version >= features.ACCOUNTS and offset >= deletions.complete_from
+    is_known = machine.has_accounts and offset >= deletions.complete_from
     causes = ["retention"]
     if machine.compacted.bits(offset, 1):
         causes = ["compaction"]

@@ -100,8 +100,6 @@ class TraceOperations:
 
 def unavailable(refused: RequestRefused) -> str:
     """Says why a leader gave no answer, without naming anything that the caller may not see."""
-    if refused.reason == "FEATURE_NOT_ENABLED":
-        return "it runs an older version without tracing"
     if refused.reason == "REMOTE_UNAVAILABLE":
         return "it cannot reach the remote store, which has the record"
     if refused.reason == "CORRUPT":

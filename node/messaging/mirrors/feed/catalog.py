@@ -15,7 +15,6 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from cluster import features
 from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -24,7 +23,6 @@ from node.store.metadata import kinds
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import shown
 from node.store.metadata.catalog_codec import CATALOG_CODEC
-from node.store.metadata.copies import confines_copies
 from node.store.metadata.mirrors import keys
 from node.store.metadata.mirrors.commands import PutMirror
 from node.store.metadata.mirrors.model import OUTGOING_PHASES, MirrorPhase, StoredMirror
@@ -89,7 +87,6 @@ class CatalogFeed:
         if not is_short_name(request.name):
             raise bad_request("name", "must have 1 to 200 characters of A-Za-z0-9._-")
         await self._context.access.current(deadline)
-        await self._context.router.ensure_cluster_version(features.MIRRORS)
         own_id = shown(catalog.cluster_id)  # The real one is a secret.
         if request.source_cluster_id not in (own_id, catalog.cluster_id):
             text = f"the address leads to cluster {own_id}, which is not the source"
@@ -286,7 +283,7 @@ class SelectedRows:
         is_group = isinstance(row, StoredObject) and row.kind == objects.GROUP_KIND
         if is_group or isinstance(row, StoredExchange | NamedProducer):
             return False
-        return confines_copies(self._catalog) and bool(self._catalog.mirrors_of(row))
+        return bool(self._catalog.mirrors_of(row))
 
     def _add_parents(self, row: object) -> bool:
         """Adds the rows that must precede this one. Returns False if it is not to be copied."""

@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from cluster import features
 from cluster.api import NotLeader
 from cluster.controller.model import number_of
 from cluster.interfaces import CorruptEntry, Entry, EntryKind
@@ -70,8 +69,6 @@ class LogFeed:
         if is_instance or len(pull.probed) > PROBED_MAX:
             raise bad_request("pull", "names an instance, or probes too many")
         selection = await attached_selection(self._context, pull.mirror)
-        # From this version on, the partition counts its recoveries, which the lineage includes.
-        await router.ensure_machine_version(local, features.MIRRORS)
         is_final = pull.final_version > 0 and await self._prepare_promotion(local, pull, selection)
         if pull.at_once or pull.after > store.machine.applied_index:
             await local.group.read_index()
@@ -200,13 +197,12 @@ class _Page:
         """Adds the commands and returns their size. A large batch that they share is sent once."""
         batches = message.batches[:]
         batch_uses = Counter(addressed.batch_place for addressed in message.commands)
-        may_share = self._result.machine_version >= features.BATCH_REFERENCES
         entries_by_batch: dict[bytes, list[pb.PulledEntry]] = {}
         size = 0
         for addressed in message.commands:
             batch = batches[addressed.batch_place]
             is_large = len(batch) >= retained_entries.REFERENCED_BYTES_MIN
-            is_shared = may_share and is_large and batch_uses[addressed.batch_place] > 1
+            is_shared = is_large and batch_uses[addressed.batch_place] > 1
             data = addressed.header if is_shared else addressed.header + batch
             size += len(data)
             added = self._add_of_instance(next(indexes), addressed.number, data)

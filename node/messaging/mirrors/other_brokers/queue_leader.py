@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster import features
 from node.base.records.batches import batch_of
 from node.base.records.ingest import ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
@@ -67,7 +66,6 @@ class DrainedQueueLeader:
     async def _store_here(self, local: LocalReplica, request: pb.DrainedLetter) -> pb.MirrorWritten:
         if (topic := self._router.catalog.topic(local.topic)) is None:
             raise topic_deleted()
-        await self._router.ensure_machine_version(local, features.DRAINED_HISTORY)
         self._router.refuse_if_full(local, disk_full=self._context.disk.full)
         settings = settings_of(topic)
         limits = replace(settings.limits, checks_headers=False)
@@ -85,7 +83,6 @@ class DrainedQueueLeader:
     async def _remember_here(
         self, local: LocalReplica, request: command_pb2.RememberIds
     ) -> pb.MirrorWritten:
-        await self._router.ensure_machine_version(local, features.DRAINED_HISTORY)
         columns = tuple(request.ids), tuple(request.offsets), tuple(request.sent_at_ms)
         await propose(local, RememberIds(local.store.stamp(), *columns))
         return pb.MirrorWritten()

@@ -54,8 +54,8 @@ class StreamCopyLeader:
         machine = local.store.machine
         await local.group.read_index()
         # Maintenance raises the version of other partitions, but does not run on a copy.
-        if machine.machine_version < features.MIRRORS:
-            await _propose(local, SetMachineVersion(_stamp(local), features.MIRRORS))
+        if machine.machine_version < features.SERVED_VERSION_MIN:
+            await _propose(local, SetMachineVersion(_stamp(local), features.SERVED_VERSION_MIN))
         if not request.HasField("part") or request.step != stream_changes.step_of(machine):
             return _response(machine, _STALE)
         difference = await stream_changes.compare(local.store, request)

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from cluster.controller.commands import CatalogCommand
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Call, Deadline
@@ -81,9 +80,6 @@ class MappingService:
     async def set(self, mapping: pb.MqttMapping, call: Call) -> pb.MqttMapping:
         deadline = Deadline.of(call)
         check_mapping(mapping)
-        await self.router.ensure_cluster_version(
-            features.MAPPING_HASHES if mapping.kafka_key_hash else features.MQTT
-        )
         await self.objects.refresh(deadline)
         self._check_target(mapping)
         existing = self._by_identity()

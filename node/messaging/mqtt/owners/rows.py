@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from cluster import features
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S
@@ -75,8 +74,6 @@ class CoordinatorRows(FencedRowWriter):
         """Retries while the term lasts. The change's sequence number makes a duplicate harmless."""
         while self.is_current:
             with suppress(RaftRefused, ProposalLost, ProposalOutcomeUnknown, RequestRefused):
-                await self._router.ensure_machine_version(self.local, features.GROUP_COORDINATORS)
-                if self.is_current:
-                    return await propose_rows(self.local, change)
+                return await propose_rows(self.local, change)
             await asyncio.sleep(QUICK_RETRY_S)
         raise NotLeader("the term has ended")

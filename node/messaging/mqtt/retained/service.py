@@ -15,7 +15,6 @@ from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.records.batches import batch_of
@@ -98,11 +97,6 @@ class RetainedMessages:
         self._preparing = WeakValueDictionary[str, asyncio.Lock]()
         self._checks = KeyedTasks(self.tasks, "retained messages")
 
-    @property
-    def names_max(self) -> int:
-        """How many `names` one call of `page` accepts. Older leaders accept none."""
-        return PAGE_MESSAGES if self._catalog.counters.machine_version >= features.MQTT_HUBS else 0
-
     def quick_copy(
         self, namespace: str, message: MqttMessage, dedup_id: str = ""
     ) -> RoutedMessage | None:
@@ -155,7 +149,7 @@ class RetainedMessages:
     ) -> RetainedMessagePage:
         """Returns up to about 1 MiB of matching messages, and sees all that were stored earlier.
 
-        Up to `names_max` sorted `names` can take the place of the filter, which is then empty.
+        Up to PAGE_MESSAGES sorted `names` can take the place of the filter, which is then empty.
         """
         name = f"{namespace}/{RETAINED_TOPIC}"
         if self._catalog.topic_by_name(name) is None:
@@ -179,7 +173,6 @@ class RetainedMessages:
     async def _prepare(self, namespace: str, deadline: Deadline) -> _Destination:
         """Creates the namespace's topic if necessary, and caches it once all nodes know it."""
         name = f"{namespace}/{RETAINED_TOPIC}"
-        await self.router.ensure_cluster_version(features.MQTT)
         if self._catalog.topic_by_name(name) is None:
             with ignoring("ALREADY_EXISTS"):
                 plan = partial(self.plan_topic, name, _CONFIG)

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from cluster import features
 from node.base.filters.topic_filters import SHARE_PREFIX
 from node.base.rpc.call import Call
 from node.base.rpc.errors import RequestRefused
@@ -30,7 +29,6 @@ from node.store.metadata.routing.filter_index import (
 from node.store.metadata.topics.names import escape
 from node.v1.mqtt_filters_pb2 import OpaqueFilters, StoredFilter
 
-_EARLIER_BYTES_MAX = 56 << 10  # before features.MQTT_HUBS
 _FRAMING_BYTES = 3  # of one stored filter
 
 
@@ -68,7 +66,6 @@ class SessionSubscriptions:
         self, declarations: QueueDeclarations, routing: RoutingCore, count_max: int
     ) -> None:
         self.count_max = count_max
-        self._catalog = routing.catalog
         self._declarations = declarations
         self._barrier = routing.barrier
 
@@ -103,12 +100,10 @@ class SessionSubscriptions:
         return refusals
 
     def _exceeded_limit(self, usage: _Usage) -> RequestRefused | None:
-        has_higher_limit = self._catalog.counters.machine_version >= features.MQTT_HUBS
-        bytes_max = FILTERS_BYTES_MAX if has_higher_limit else _EARLIER_BYTES_MAX
         for what, used, limit in (
             ("subscriptions", usage.subscriptions, self.count_max),
             ("wildcards", usage.wildcards, self.count_max),
-            ("filter_bytes", usage.size_bytes, bytes_max),
+            ("filter_bytes", usage.size_bytes, FILTERS_BYTES_MAX),
         ):
             if used > limit:
                 text = f"a persistent session can have at most {limit} {what.replace('_', ' ')}"

@@ -25,7 +25,6 @@ from typing import Protocol
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.tasks import TaskGroupClosing
 from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.call import HOLD_S, Deadline
@@ -278,8 +277,6 @@ class InFlightWindow:
             if len(self._flights) >= IN_FLIGHT_MAX:
                 return False
             packet_id = self._free_id(offset)
-            if not packet_id:
-                return False
             if self.writer.is_behind:
                 self.writer.now(self.wake)
                 return False
@@ -296,17 +293,11 @@ class InFlightWindow:
             self._send(flight, message, now_ms)
         return True
 
-    def _free_id(self, offset: int) -> int | None:
-        """Returns the record's own packet id, or a spare one if that is in use. If older nodes
-        could not store a spare id, it returns None, and may end the connection."""
+    def _free_id(self, offset: int) -> int:
+        """Returns the record's own packet id, or a spare one if that is in use."""
         if (packet_id := packet_id_of(offset)) not in self._flights:
             return packet_id
-        if self.context.router.catalog.counters.machine_version >= features.SPARE_PACKET_IDS:
-            return next(one for one in SPARE_IDS if one not in self._flights)
-        if not self._flights[packet_id].is_repeat:  # A new connection gets time to answer it.
-            text = f"the client has not acknowledged packet {packet_id}, whose id is needed again"
-            self.receiver.lost(RequestRefused("QUOTA", text))
-        return None
+        return next(one for one in SPARE_IDS if one not in self._flights)
 
     def _release_vanished(self, below: int) -> None:
         """Frees the ids of inherited records that the feed has passed without finding them."""

@@ -19,7 +19,6 @@ from typing import NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from cluster.api import Changes, Cluster
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
@@ -130,7 +129,6 @@ class PersistentSessions:
 
         Returns None if no session is resumed and none needs to outlive the connection.
         """
-        await self._router.ensure_cluster_version(features.MQTT)
         key = session_key(namespace, client_id)
         deadline = Deadline(OPEN_S)
         opening = pb.MqttOpening(
@@ -197,7 +195,7 @@ class PersistentSessions:
         declarations = self._declarations
         call = BrokerCall()
         if creates and declarations.directory.get(key) is None:
-            spec = session_spec(client_id, owner if self.users.records_owners else None)
+            spec = session_spec(client_id, owner)
             await declarations.declare(key, queue_name(client_id), spec, call, counts_next=True)
         queue = await declarations.find(key, call, fresh=False)
         if queue is not None and client_id_of(queue) is not None:

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.rpc.errors import RequestRefused, ignoring
@@ -45,13 +44,9 @@ class UserSessions:
         self._recording = KeyedTasks(self.tasks, "record session owner")
         self._slots = asyncio.Semaphore(_RECORDING_MAX)
 
-    @property
-    def records_owners(self) -> bool:
-        return self.catalog.counters.machine_version >= features.SESSION_USERS
-
     def note_owner(self, queue: NamedQueue, owner: str) -> None:
         """Corrects the attribute in the background, so that resuming needs no controller."""
-        if self.records_owners and queue.attributes.get(OWNER_ATTRIBUTE) != owner_attribute(owner):
+        if queue.attributes.get(OWNER_ATTRIBUTE) != owner_attribute(owner):
             self._recording.start((queue.subscription_id, owner), self._try_record, queue, owner)
 
     async def delete_all(self, user: str) -> int:
@@ -96,7 +91,7 @@ class UserSessions:
         if OWNER_ATTRIBUTE in queue.attributes:
             return queue.attributes[OWNER_ATTRIBUTE] == owner_attribute(user)
         owner = await self.ask_owner(queue)
-        if owner != user and self.records_owners:
+        if owner != user:
             await self._record(queue, owner)
         return owner == user
 

@@ -11,12 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import replace
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from cluster import features
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.delivery.subscriptions.service import AdminSubscriptions
@@ -38,7 +36,7 @@ from node.store.metadata.topics import subscription_settings as settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic, namespace_of
 from node.store.metadata.topics.names import SEPARATOR
 from node.store.metadata.topics.queue_settings import NotForStreams
-from node.store.metadata.topics.recorded_arguments import before_stored_declarations, with_recorded
+from node.store.metadata.topics.recorded_arguments import with_recorded
 from node.store.metadata.topics.topic_settings import feature_level_of, settings_of, violations
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
@@ -63,7 +61,7 @@ class QueueDeclarations:
     completes that step, so a node can die at any point without leaving an unusable queue.
 
     A queue with a new shared topic needs no mark, because the leader opens it no later than its
-    first use (node/store/shared/openings.py, or node/log/queue_opening.py in an older cluster).
+    first use (node/store/shared/openings.py).
     """
 
     def __init__(
@@ -78,8 +76,7 @@ class QueueDeclarations:
     async def find(self, key: str, call: Call, *, fresh: bool) -> NamedQueue | None:
         """Returns an open queue. Unless `fresh` is set, this node's catalog may answer alone."""
         queue = None if fresh else self.directory.get(key)
-        # Without an object, the queue does not prove that the cluster is of a recent version.
-        if queue is not None and not queue.is_opening and self._objects.is_enabled:
+        if queue is not None and not queue.is_opening:
             return queue
         deadline = Deadline.of(call)
         await self.current(key, call)
@@ -106,12 +103,6 @@ class QueueDeclarations:
         opens a shared queue.
         """
         deadline = Deadline.of(call)
-        if spec.is_stream:
-            await self._subscriptions.router.ensure_cluster_version(features.STREAM_QUEUES)
-        if spec.config is not None and not self._stores_declarations():
-            older = deepcopy(spec.subscription_config)
-            older.declared.CopyFrom(before_stored_declarations(spec.config))
-            spec = replace(spec, subscription_config=older)
         # TOPIC::SUBSCRIPTION may name a subscription that this node has yet to learn of.
         write = self._objects.write if SEPARATOR in name else self._objects.create
         stored = await write(partial(self._declaration, key, name, spec), deadline)
@@ -129,8 +120,7 @@ class QueueDeclarations:
         topic = self._catalog.topic_by_id(queue.topic_id)
         if topic is None or not (topic.is_shared and queue.owns_topic):
             return False
-        is_enabled = self._catalog.counters.machine_version >= features.PARKED_CREATIONS
-        return is_enabled and self._subscriptions.router.reaches_leader(topic.group_ids[0])
+        return self._subscriptions.router.reaches_leader(topic.group_ids[0])
 
     async def update(
         self, key: str, change: Callable[[NamedQueue], QueueChange], call: Call
@@ -145,8 +135,6 @@ class QueueDeclarations:
         self, queue: NamedQueue, asked: QueueConfig, call: Call, *, replaces: bool
     ) -> QueueConfig | None:
         """Applies `with_recorded` to a declared queue. Returns its settings if they change."""
-        if not self._stores_declarations():
-            return None
         topic, row = self._rows(queue)
         config = pb.SubscriptionConfig.FromString(row.settings)
         recorded = with_recorded(config.declared, asked, replaces=replaces)
@@ -166,9 +154,6 @@ class QueueDeclarations:
 
         await self._subscriptions.access.command(make, t.SubscriptionAltered, Deadline.of(call))
         return config.declared
-
-    def _stores_declarations(self) -> bool:
-        return self._catalog.counters.machine_version >= features.STORED_DECLARATIONS
 
     async def set_attribute(
         self, queue: NamedQueue, name: str, derive: Callable[[bytes], bytes], call: Call

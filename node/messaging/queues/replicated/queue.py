@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from cluster import features
 from node.base.accounts import total_account
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -62,10 +61,7 @@ class ReplicatedServices:
 
     async def create(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
         """Returns None if another caller has taken the key. Otherwise `confirm` must follow."""
-        if subscription_settings.uses_selection(spec.subscription_config):
-            await self.router.ensure_cluster_version(features.MESSAGE_GROUPS)
         if spec.config is not None:
-            await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
             topic = self.router.catalog.topic_by_name(key)
             if topic is not None:
                 _refuse_other_partitions(name, topic.partitions, spec)
@@ -240,8 +236,7 @@ class ReplicatedQueue:
         """Claims or releases an auto-delete queue, and only counts any other. Returns the counts,
         or None once no node routes to the deleted queue."""
         services = self._services
-        supports_claims = services.router.catalog.counters.machine_version >= features.CLAIMS
-        if not (supports_claims and self._row.subscription_config.declared.auto_delete):
+        if not self._row.subscription_config.declared.auto_delete:
             operation = services.views.count
         request = CountQueueRequest(renew=renew)
         if (info := await self._counted(operation, request, call, Deadline.of(call))) is None:
@@ -308,7 +303,6 @@ class ReplicatedQueue:
     ) -> list[R] | None:
         """Returns the answer of each partition, or None if the queue has been deleted."""
         router = self._services.router
-        await router.ensure_cluster_version(features.DECLARED_QUEUES)
         if (topic := router.catalog.topic_by_id(self._row.topic_id)) is None:
             return None
         answers = []

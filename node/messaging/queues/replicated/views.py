@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import features
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
 from node.base.accounts import account_message
@@ -25,7 +24,7 @@ from node.delivery.queue.leader.registry import DispatcherRegistry, view_queue
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.unused import reap
 from node.log.events.service import EventLog
-from node.log.queue_opening import await_accounts, due_opening
+from node.log.queue_opening import due_opening
 from node.log.read.held_back import await_purge_end, held_back_records
 from node.messaging.queues.replicated.declarations import QueueDeclarations
 from node.partition import commands
@@ -85,8 +84,6 @@ class QueueViews:
         require_writable(self.router.catalog, local.topic)
         if (opening := due_opening(self.router.catalog, local)) is None:
             await local.group.read_index()
-            if local.store.machine.machine_version < features.ACCOUNTS:
-                await await_accounts(self.router, local)
         else:
             local.moves_back()
             await propose(local, opening)
@@ -160,7 +157,6 @@ class QueueViews:
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
     ) -> pb.PurgeQueueResponse:
-        await self.router.ensure_machine_version(local, features.DECLARED_QUEUES)
         end = await await_purge_end(local.store)
         leader = await self._leader(local, request.name)
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster import features
 from cluster.api import Cluster, peer_method
 from node.base.accounts import account_message
 from node.base.rpc.call import Deadline
@@ -75,8 +74,6 @@ class TransientInspector:
         """
         request = pb.TransientDiscardRequest(token=target.token, delete=deletion)
         node_id = target.node_id
-        if node_id != self._cluster.node_id:
-            await self._router.ensure_cluster_version(features.REMOTE_DISCARD)
         response = await self._cluster.calls.try_ask(node_id, _DISCARD, request, deadline.left_s())
         if response is None:
             text = f"node {node_id}, which holds queue {target.name}, has not answered"

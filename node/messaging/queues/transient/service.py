@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from cluster import features
 from cluster.api import Cluster, peer_method
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
@@ -137,7 +136,6 @@ class TransientQueues:
         self.report_end = reports.ended
         self._dead_letters = dead_letters
         self._cluster = cluster
-        self._router = router
         self._objects = objects
         self._tasks = tasks
         self._spread = spread
@@ -287,7 +285,6 @@ class TransientQueues:
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
-        await self._router.ensure_cluster_version(features.TRANSIENT_QUEUES)
         if len(self._declared.queues) + self._declared.pending >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))

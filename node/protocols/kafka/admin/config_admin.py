@@ -203,7 +203,7 @@ class ConfigRequests(KafkaModule):
             wanted = parse_changes(asked.configs, old)
             new = old.changed(wanted, topic.replication_factor)
             if new.enables_tiering and not old.enables_tiering:
-                await self._definitions.require_remote_store(ENABLE)
+                self._definitions.require_remote_store(ENABLE)
             request = _configure_request(topic, old, new)
             request.validate_only = validate_only
             request.deletes_remote = new.deletes_remote(wanted)

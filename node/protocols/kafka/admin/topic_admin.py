@@ -50,7 +50,7 @@ class TopicRequests(KafkaModule):
         assignments = _new_assignments(asked)
         configs = self._configs_of(asked, assignments)
         if configs.enables_tiering:
-            await self._definitions.require_remote_store(ENABLE)
+            self._definitions.require_remote_store(ENABLE)
         request = own.DefineTopicRequest(
             name=name,
             config=configs.settings,

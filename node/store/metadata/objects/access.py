@@ -10,7 +10,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from cluster import features
 from cluster.api import RandomSource
 from cluster.controller.commands import CatalogCommand, Done
 from node.base.rpc.call import Deadline
@@ -18,7 +17,6 @@ from node.base.rpc.errors import RequestRefused
 from node.store.metadata.catalog_access import CatalogAccess, R
 from node.store.metadata.objects import commands as o
 from node.store.metadata.objects.model import StoredObject
-from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import NUMBER_MAX
 
 
@@ -28,27 +26,17 @@ class _NothingToDo(Exception):
 
 @dataclass(eq=False, repr=False)
 class CatalogObjects:
-    """Serves reads from this node's catalog, and writes through the controller.
+    """Serves reads from this node's catalog, and writes through the controller."""
 
-    Every method raises RequestRefused FEATURE_NOT_ENABLED while the cluster has older nodes.
-    """
-
-    _router: PartitionRouter
     _access: CatalogAccess
     _random: RandomSource
 
     def __post_init__(self) -> None:
         self.catalog = self._access.catalog
 
-    @property
-    def is_enabled(self) -> bool:
-        return self.catalog.counters.machine_version >= features.PROTOCOLS
-
     async def refresh(self, deadline: Deadline) -> bool:
         """Catches up with the controller. Returns False if it does not answer in time."""
-        is_fresh = await self._access.fresh(deadline)
-        await self._router.ensure_cluster_version(features.PROTOCOLS)
-        return is_fresh
+        return await self._access.fresh(deadline)
 
     async def get(
         self, kind: str, name: str, deadline: Deadline, *, fresh: bool = False
@@ -82,9 +70,8 @@ class CatalogObjects:
         def required() -> CatalogCommand:
             return _required(make(request_id))
 
-        if self.is_enabled:
-            with suppress(_NothingToDo):  # The catalog may be stale, so `write` checks again.
-                return (await self._access.create(required, o.ObjectStored, deadline)).row
+        with suppress(_NothingToDo):  # The catalog may be stale, so `write` checks again.
+            return (await self._access.create(required, o.ObjectStored, deadline)).row
         return await self.write(make, deadline)
 
     async def delete(self, find: Callable[[], StoredObject | None], deadline: Deadline) -> bool:
@@ -100,8 +87,6 @@ class CatalogObjects:
     async def _command(
         self, make: Callable[[], CatalogCommand | None], reply_type: type[R], deadline: Deadline
     ) -> R | None:
-        if not self.is_enabled:
-            await self.refresh(deadline)
         try:
             return await self._access.command(lambda: _required(make()), reply_type, deadline)
         except _NothingToDo:

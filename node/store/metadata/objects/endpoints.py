@@ -42,7 +42,7 @@ async def advertise(
     catalog = objects.catalog
     starting = Deadline(_STARTING_S)
     while True:
-        if objects.is_enabled and catalog.member(node_id):
+        if catalog.member(node_id):
             try:
                 if endpoints and endpoints_of(catalog, node_id) != endpoints:
                     update = partial(_update_command, catalog, node_id, endpoints)
@@ -60,7 +60,7 @@ async def advertise(
 async def await_advertised(
     catalog: TopicTables, node_id: int, endpoints: Mapping[str, str]
 ) -> None:
-    """Waits for this node's entry, but briefly, because an old cluster cannot store one."""
+    """Waits for this node's entry, but briefly, because the controller may be unavailable."""
     if endpoints:
         await poll_until(
             lambda: endpoints_of(catalog, node_id) == endpoints,

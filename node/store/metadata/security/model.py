@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from cluster import features
-
 USERS_MAX = 10_000
 TOKENS_MAX = 50_000
 TOKENS_PER_USER_MAX = 100
@@ -51,7 +49,6 @@ class Action(IntEnum):
     CONSUME = 2
     DESCRIBE = 3
     ADMIN = 4
-    # These need features.KAFKA_SECURITY.
     CREATE = 5
     DELETE = 6
     READ = 7
@@ -59,7 +56,7 @@ class Action(IntEnum):
     IDEMPOTENT_WRITE = 9
     ALTER = 10
     ALTER_CONFIGS = 11
-    CLUSTER_ACTION = 12  # This needs features.DENY_ENTRIES.
+    CLUSTER_ACTION = 12
 
 
 CONFIG_ACTIONS = (Action.DESCRIBE_CONFIGS, Action.ALTER_CONFIGS)
@@ -155,23 +152,6 @@ class AclRule:
     def is_on_topics(self) -> bool:
         """Returns whether it applies to topics, which a rule on the whole cluster also does."""
         return not (self.is_on_groups or self.is_on_transactional_ids or self.is_on_channels)
-
-    @property
-    def machine_version(self) -> int:
-        """Returns the first version whose nodes all give the rule the same meaning."""
-        if is_given_prefix(self.topic):
-            return features.GIVEN_PREFIXES
-        if self.is_on_channels:
-            return features.MQTT
-        is_on_group_configs = self.is_on_groups and self.action in CONFIG_ACTIONS
-        alters_cluster = not self.topic and self.action >= Action.ALTER
-        is_for_everyone = self.principal == DEFAULT_PRINCIPAL
-        if self.is_deny or is_for_everyone or is_on_group_configs or alters_cluster:
-            return features.DENY_ENTRIES
-        if self.is_on_transactional_ids:
-            return features.TRANSACTIONS
-        is_of_kafka = self.action > Action.ADMIN or self.is_on_groups
-        return features.KAFKA_SECURITY if is_of_kafka else features.SECURITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

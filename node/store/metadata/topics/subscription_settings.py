@@ -13,7 +13,6 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 
-from cluster import features
 from node.base.filters.cel import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
 from node.base.filters.selector import SelectorError, compile_selector
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
@@ -223,9 +222,9 @@ class QueueSettings:
             return None
         return self.rules.message_ttl_ms
 
-    def is_at_least_once(self, machine_version: int) -> bool:
-        is_enabled = machine_version >= features.DEAD_LETTER_OUTCOMES
-        return is_enabled and self.rules is not None and self.rules.is_at_least_once
+    @property
+    def is_at_least_once(self) -> bool:
+        return self.rules is not None and self.rules.is_at_least_once
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """Returns the retry delay without jitter, which doubles with each earlier failure."""
@@ -305,16 +304,6 @@ def check_selector_setting(text: str) -> None:
             compile_selector(text)
     except SelectorError as error:
         raise bad_config("config.selector", str(error)) from error
-
-
-def uses_selection(config: pb.SubscriptionConfig) -> bool:
-    """Returns whether the settings need `features.SELECTORS` or `features.MESSAGE_GROUPS`."""
-    return bool(config.selector or config.message_groups)
-
-
-def uses_lease_options(config: pb.SubscriptionConfig) -> bool:
-    """Returns whether the settings need `features.LEASE_OPTIONS`."""
-    return bool(config.accept_late_acks or config.count_every_delivery or config.lease_total_ms_max)
 
 
 def _check_length(field: str, text: str, bytes_max: int) -> None:
