@@ -25,15 +25,30 @@ async def differences(source, standby, facts):
             try:
                 return _compare(pairs, facts)
             except NotCached as miss:
-                obstacle, began_at = str(miss), now()
+                obstacle = str(miss)
                 with suppress(NotCached):
-                    await fetcher.fetch(miss)
-                    deadline += now() - began_at
+                    for one in [miss, *_misses(pairs)]:
+                        began_at = now()
+                        await fetcher.fetch(one)
+                        deadline += now() - began_at
                     continue
         assert not standby.failures, standby.failures
         if now() > deadline:
             return [obstacle]
         await asyncio.sleep(0.1)
+
+
+def _misses(pairs):
+    """Yields the remote reads that are lacking. One comparison for each would be quadratic."""
+    for store in (store for _, *stores in pairs for store in stores):
+        try:
+            for row in store.live_rows(store.machine.first_offset):
+                try:
+                    store.batch(row)
+                except NotCached as miss:
+                    yield miss
+        except NotCached as miss:
+            yield miss
 
 
 def _compare(pairs, facts):
