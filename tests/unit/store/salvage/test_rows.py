@@ -119,7 +119,7 @@ def test_a_destroyed_sector_costs_its_block(crashed, directory, kind):
 def test_a_truncated_manifest_does_not_make_rocksdb_delete_tables(tmp_path):
     path, mark = tmp_path / ENGINE, tmp_path / MARK
     engine = RocksEngine.create(path, mark_path=mark)
-    (manifest,) = path.glob("MANIFEST-*")
+    manifest = max(path.glob("MANIFEST-*"))  # RocksDB deletes the earlier one in the background.
     size = manifest.stat().st_size
     write_randomly(engine, Random(1), 5)
     engine._database.flush()
