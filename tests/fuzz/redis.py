@@ -114,7 +114,7 @@ class _NoStreams:
     def watching(self, _names: object) -> nullcontext[asyncio.Event]:
         return nullcontext(asyncio.Event())
 
-    ensure_expiry = ensure_version = catch_up = admit_listing = await_removals = _nothing
+    join = catch_up = admit_listing = await_removals = _nothing
     uncounted, random_start = partitions, resume
 
 
