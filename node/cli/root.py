@@ -26,7 +26,7 @@ COMMANDS = {
     "dev": ("nodes.dev", "Run a local development cluster."),
     "tls": ("security.tls", "Create a CA and issue certificates."),
     "key": ("security.keys", "Create and list encryption keys."),
-    "migrate": ("nodes.migrate", "Convert a data folder written before the first release."),
+    "migrate": ("nodes.migrate", "Convert a data directory from before the first release."),
     "salvage": ("nodes.salvage", "Rebuild a damaged data directory from what is readable."),
     "topic": ("resources.topics", "Create, list, describe, alter and delete topics."),
     "produce": ("messages.produce", "Produce the lines of a file or of standard input."),

@@ -1,4 +1,4 @@
-"""`quorumq migrate` converts a data folder written by commit b8c6abc."""
+"""`quorumq migrate` converts a data directory written by commit b8c6abc."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from node.store.migration.folder import migrate
 @option.flag("--dry-run", help="Check that the migration works; change no data.")
 @click.pass_obj
 def command(options: GlobalOptions, data_dir: Path, dry_run: bool) -> None:
-    """Convert a data folder from before release 0.1.0 to the current format.
+    """Convert a data directory from before release 0.1.0 to the current format.
 
     Stop all nodes, run this command on each node as the user that owns the folder, and start the
     nodes again. If the command is interrupted, run it again. Folders of later versions need no

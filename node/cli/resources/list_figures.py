@@ -95,8 +95,6 @@ class ListFigures:
         bound = "at least " if len(known) < len(self._topics) else ""
         size = shown_bytes(sum(one.stored_bytes for one in known))
         backlog = sum(row["backlog_records"] or 0 for row in rows)
-        totals = (
-            f"The {len(rows):,} listed store {bound}{size}, with a backlog of {bound}{backlog:,}."
-        )
+        totals = f"Total of {len(rows):,} rows: {bound}{size}, and a backlog of {bound}{backlog:,}."
         click.echo(nl=False)  # It flushes the table.
         click.echo(totals, err=True)
