@@ -105,7 +105,7 @@ async def test_a_backlog_of_one_priority_is_not_classified_until_another_arrives
     for n in range(5):
         await queue.publish(b"%d" % n, priority=4)
     await asyncio.sleep(0.1)
-    assert last_index(queue) - before == 5
+    assert last_index(queue) - before == 5 + 1  # A queue logs its dead-letter route once.
     await settle(receiver)
     await settle(receiver, Disposition.REQUEUE)
     assert not state_of(queue).waiting

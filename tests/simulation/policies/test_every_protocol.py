@@ -112,8 +112,10 @@ async def test_a_stuck_consumer_loses_its_message_until_the_delivery_limit(clien
     await asyncio.sleep(30 if kind in (Native, Sqs) else 5)
     second = await kind(clients, queue).__aenter__()
     assert await second.receive() == []
-    await asyncio.sleep(10)
-    assert await second.receive() == ["job"]
+    async with asyncio.timeout(11):  # The retry delay has jitter.
+        while not (received := await second.receive()):
+            continue
+    assert received == ["job"]
     assert await contents(clients, [dead]) == {"dead": []}
     await asyncio.sleep(5)
     assert await contents(clients, [dead]) == {"dead": ["job"]}
