@@ -39,7 +39,9 @@ ORDINARY = {
     ],
 )
 def test_bystanders_must_notice_nothing(changes, outcome):
-    checker, findings, time_ns = BystanderChecker(wait_s_max=0.5), Findings(), 0
+    checker = BystanderChecker(wait_s_max=0.5)
+    findings = Findings()
+    time_ns = 0
     for name, (duration_s, end, values) in (ORDINARY | changes).items():
         function, value = name.split()[0], {"queue": "q", "values": values}
         asked = {"queue": "q"} if function.endswith("receive") else value
