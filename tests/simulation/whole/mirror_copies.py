@@ -80,7 +80,9 @@ async def catch_up(source, standby, until):
 def _has_applied(standby, indexes):
     topics, _ = _topics(standby)
     for (name, partition), index in indexes.items():
-        copy = standby.leader(topics[name].group_ids[partition]) if name in topics else None
+        if name not in topics or partition >= len(topics[name].group_ids):
+            return False
+        copy = standby.leader(topics[name].group_ids[partition])
         if copy is None or copy.store.machine.mirror.source_index < index:
             return False
     return True
