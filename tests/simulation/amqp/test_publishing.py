@@ -12,8 +12,8 @@ from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import api_of, stored
+from tests.simulation.api.publishing import leader_of
 from tests.simulation.api.secured import Secured
-from tests.simulation.api.test_publisher import leader_of
 from tests.tiers import tiered
 
 

@@ -12,58 +12,21 @@ from node.api.topics.publishing import Published
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
 from node.partition.commands import ExpireProducers
-from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica import codec
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
+from tests.simulation.api.publishing import create, held_bytes, leader_of, reasons, send
 from tests.simulation.api.secured import TOPIC, refused, secured
-
-
-async def create(cluster, **config):
-    """Creates the topic `jobs`, and returns its row."""
-    request = admin.CreateTopicRequest(name="jobs", config=config)
-    await api_of(cluster).admin.create_topic(request, ANYONE)
-    topic = cluster.nodes[1].broker.catalog.topic_by_name("default/jobs")
-
-    def is_ready(group_id):
-        local = cluster.leader(group_id)
-        wanted = settings_of(topic).machine.dedup_window_count
-        is_leading = local is not None and local.store.leader_term
-        return is_leading and local.store.machine.settings.dedup_window_count == wanted
-
-    await cluster.until(lambda: all(map(is_ready, topic.group_ids)), "the topic's settings")
-    return topic
-
-
-async def send(api, value=b"", context=ANYONE, **fields):
-    (outcome,) = await api.publisher.publish("jobs", [Record(value=value, **fields)], context)
-    return outcome
 
 
 async def values(api):
     return [record.value for record in (await stored(api, "jobs")).values()]
 
 
-def reasons(outcomes):
-    return ["OK" if isinstance(one, Published) else one.reason for one in outcomes]
-
-
 def batches(cluster):
     return sum(broker.counters.produce_requests for broker in cluster.brokers())
-
-
-def leader_of(cluster, topic):
-    return next(n for n, node in cluster.nodes.items() if node.is_up and leads(node, topic))
-
-
-def leads(node, topic):
-    return node.broker.router.led_here(topic.group_ids[0]) is not None
-
-
-def held_bytes(cluster):
-    return sum(node.services._publisher.held_bytes for node in cluster.nodes.values())
 
 
 @with_api

@@ -36,7 +36,7 @@ from tests.simulation.consume.record_harness import create_newest, store_each, v
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.damage import damage_entry, entry_of, replica_of
 from tests.simulation.loop import VirtualTimeLoop
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import (
     Writer,
     batch_of,

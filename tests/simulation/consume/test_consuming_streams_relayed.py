@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.simulation.cluster import SimCluster
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream
 from tests.tiers import tiered

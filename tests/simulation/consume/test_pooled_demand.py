@@ -20,7 +20,7 @@ from tests.simulation.consume.pull_harness import offsets, pull
 from tests.simulation.consume.record_harness import create_newest
 from tests.simulation.consume.test_silent_nodes import PARTITIONS, holding, serving
 from tests.simulation.consuming_harness import SimConsumer, settlement
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import (
     batch_of,
     group_of,

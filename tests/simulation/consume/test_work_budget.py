@@ -10,7 +10,7 @@ from node.base.filters.subjects import SubjectTrie
 from node.base.work import budget
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import batch_of, group_of, record, store, with_topic
 
 QUEUES, RECORDS = 20, 200

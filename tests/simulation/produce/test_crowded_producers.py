@@ -16,7 +16,7 @@ from node.partition.commands import (
 )
 from node.store.replica import codec, due_commands
 from tests.simulation.api.adapters import api_of, with_api
-from tests.simulation.api.test_publisher import create, reasons, send
+from tests.simulation.api.publishing import create, reasons, send
 
 KAFKA = 1 + 256
 

@@ -5,94 +5,26 @@ of events that once broke this; random ones are played by brokers.py."""
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
 
 import pytest
 
-from cluster.raft.state import RaftOptions
 from node.base.rpc.produce_request import received_call
 from node.log.produce.send_queue import SENT_AT_ONCE_MAX
 from quorumq import methods
-from quorumq.errors import QuorumqError
-from quorumq.produce_link import ProduceLink
 from quorumq.v1 import messaging_pb2, records_pb2
-from tests.simulation.cluster import SimCluster, SimNode
-from tests.simulation.produce.test_producing import batch, stored
+from tests.simulation.cluster import SimCluster
+from tests.simulation.produce.harness import (
+    GROUP_ID,
+    Stream,
+    batch,
+    leading,
+    mixed,
+    play_throttled,
+    stored,
+    successor,
+    with_leader,
+)
 from tests.simulation.reading_harness import with_topic
-
-GROUP_ID = 2
-
-Response = messaging_pb2.ProduceStreamResponse
-
-
-@dataclass
-class Stream:
-    """`acked`: (number of the request, its records' offsets), as the answers came."""
-
-    link: ProduceLink[messaging_pb2.ProduceStreamRequest, Response]
-    sent: int = 0
-    answered: int = 0
-    acked: list[tuple[int, list[int]]] = field(default_factory=list)
-
-    @classmethod
-    def through(cls, node: SimNode) -> Stream:
-        def attach_id(
-            request: messaging_pb2.ProduceStreamRequest, number: int
-        ) -> messaging_pb2.ProduceStreamRequest:
-            request.produce.request_id = number
-            return request
-
-        channel = node.cluster.clients.channel(node.client_endpoint)
-        return cls(
-            ProduceLink(
-                channel,
-                methods.PRODUCE_STREAM,
-                attach_id=attach_id,
-                id_of=lambda response: response.produced.request_id,
-            )
-        )
-
-    def send(self, records: records_pb2.RecordBatch) -> None:
-        self.sent += 1
-        number = self.sent
-        request = messaging_pb2.ProduceRequest(topic="t", partition=0, batch=records)
-
-        def done(result: Response | QuorumqError) -> None:
-            self.answered += 1
-            if isinstance(result, QuorumqError) or result.produced.HasField("error"):
-                return
-            produced = result.produced
-            count = produced.record_count
-            offsets = [r.offset for r in produced.results] or [
-                produced.base_offset + place for place in range(count)
-            ]
-            self.acked.append((number, offsets))
-
-        self.link.send(messaging_pb2.ProduceStreamRequest(produce=request), done)
-
-    async def end(self, cluster: SimCluster) -> None:
-        await cluster.until(lambda: self.answered == self.sent, "an answer to every request")
-        await self.link.close()
-        assert self.acked, "a scenario in which nothing is stored shows nothing"
-        assert self.acked == sorted(self.acked), "answers of one partition come in order"
-        offsets = [offset for _, of_request in self.acked for offset in of_request]
-        assert offsets == sorted(set(offsets)), self.acked
-
-
-def leading(cluster: SimCluster) -> SimNode:
-    leader = cluster.leader(GROUP_ID)
-    for node in cluster.nodes.values():
-        if node.broker is not None and node.broker.replicas.get(GROUP_ID) is leader:
-            return node
-    raise AssertionError("no node leads")
-
-
-async def successor(cluster: SimCluster, former: SimNode) -> SimNode:
-    def found() -> bool:
-        return cluster.leader(GROUP_ID) is not None and leading(cluster) is not former
-
-    await cluster.until(found, "another leader")
-    return leading(cluster)
 
 
 @pytest.mark.longer
@@ -134,30 +66,6 @@ def test_what_comes_early_to_a_new_leader_is_not_overtaken_when_it_is_ready() ->
 
     for seed in range(5):
         with_topic.run(scenario, seed=seed)
-
-
-@with_topic.extend
-async def with_leader(cluster):
-    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
-    yield cluster
-
-
-def play_throttled(scenario) -> None:
-    """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
-    with_leader.run(scenario, broker={"raft": RaftOptions(uncommitted_bytes_max=2_500)})
-
-
-def mixed(*names: str) -> records_pb2.RecordBatch:
-    """Records with dedup ids, but for those whose name begins with `plain`."""
-    records = [
-        records_pb2.Record(
-            value=name.encode() + bytes(1_000), dedup_id="" if name.startswith("plain") else name
-        )
-        for name in names
-    ]
-    return records_pb2.RecordBatch(
-        record_count=len(records), records=records_pb2.RecordList(records=records)
-    )
 
 
 @pytest.mark.longer

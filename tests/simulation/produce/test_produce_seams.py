@@ -4,14 +4,12 @@ stops under load, requests that are split and then sent on."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import Callable
 from random import Random
 
 import pytest
 
-from cluster.raft.errors import RaftRefused
 from cluster.raft.state import RaftOptions
 from node.log.produce.service import ProduceLimits
 from node.log.produce.stream import ProduceSession
@@ -23,16 +21,19 @@ from quorumq.errors import QuorumqError
 from quorumq.v1 import errors_pb2, messaging_pb2
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
-from tests.simulation.produce.test_produce_order import (
+from tests.simulation.produce.harness import (
     GROUP_ID,
     Response,
     Stream,
+    batch,
+    lead,
     leading,
     mixed,
     play_throttled,
+    produce,
+    stored,
     successor,
 )
-from tests.simulation.produce.test_producing import batch, produce, stored
 from tests.simulation.reading_harness import with_topic
 
 
@@ -64,22 +65,6 @@ def test_a_partition_without_quorum_holds_up_no_other_one() -> None:
         await cluster.close()
 
     run_simulation(scenario, seed=1)
-
-
-async def lead(cluster: SimCluster, group_id: int, *, node_id: int) -> None:
-    """Returns when the node leads the group."""
-
-    def is_led() -> bool:
-        broker = cluster.nodes[node_id].broker
-        wanted = broker.replicas.get(group_id) if broker is not None else None
-        leader = cluster.leader(group_id)
-        if leader is None or wanted is None or leader is wanted:
-            return leader is not None and leader is wanted
-        with contextlib.suppress(RaftRefused):  # it is under way, or the other is not far enough
-            leader.group.transfer_leadership(wanted.group.replica_id)
-        return False
-
-    await cluster.until(is_led, f"node {node_id} leading group {group_id}")
 
 
 @pytest.mark.longer

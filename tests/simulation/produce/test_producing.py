@@ -10,46 +10,12 @@ import pytest
 from node.log.produce.batch import ProducedBatch
 from node.partition.commands import PRODUCER_WINDOW_BATCHES
 from quorumq import methods
-from quorumq.channel import CallFailed
-from quorumq.errors import from_status
 from quorumq.produce_link import ProduceLink
-from quorumq.v1 import errors_pb2, messaging_pb2, records_pb2
+from quorumq.v1 import errors_pb2, messaging_pb2
 from tests.simulation.cluster import SimCluster
 from tests.simulation.network import NetworkFaults
+from tests.simulation.produce.harness import batch, produce, stored
 from tests.simulation.reading_harness import with_topic
-
-
-def batch(*values: bytes, key: bytes | None = None, dedup_id: str = "") -> records_pb2.RecordBatch:
-    records = [records_pb2.Record(key=key, value=v, dedup_id=dedup_id) for v in values]
-    return records_pb2.RecordBatch(
-        record_count=len(values), records=records_pb2.RecordList(records=records)
-    )
-
-
-async def produce(
-    cluster: SimCluster, node_id: int, timeout_s: float = 10.0, **fields: object
-) -> messaging_pb2.ProduceResponse:
-    request = messaging_pb2.ProduceRequest(topic="t", **fields)  # type: ignore[arg-type]
-    channel = cluster.clients.channel(cluster.nodes[node_id].client_endpoint)
-    try:
-        return await channel.unary(methods.PRODUCE, request, timeout_s=timeout_s)
-    except CallFailed as failure:
-        raise from_status(failure.code, failure.details, failure.trailers) from failure
-
-
-async def stored(cluster: SimCluster, group_id: int) -> list[bytes]:
-    """The values, as a leader reads them."""
-    await cluster.until(lambda: cluster.leader(group_id), "a leader")
-    local = cluster.leader(group_id)
-    assert local is not None
-    values: list[bytes] = []
-    while True:
-        found = local.store.read(len(values), bytes_max=1 << 30)
-        if not found:
-            return values
-        for one in found:
-            parsed = records_pb2.RecordBatch.FromString(one.batch)
-            values += [record.value for record in parsed.records.records]
 
 
 @with_topic

@@ -10,14 +10,8 @@ from quorumq import methods
 from quorumq.errors import OutcomeUnknown, QuorumqError
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
-from tests.simulation.produce.test_producing import batch, produce, stored
+from tests.simulation.produce.harness import batch, identity, opened, produce, stored
 from tests.simulation.reading_harness import with_topic
-
-
-def identity(producer_id: int, epoch: int, sequence: int) -> messaging_pb2.ProducerIdentity:
-    return messaging_pb2.ProducerIdentity(
-        producer_id=producer_id, epoch=epoch, base_sequence=sequence
-    )
 
 
 async def refused(cluster: SimCluster, **fields: object) -> QuorumqError:
@@ -25,14 +19,6 @@ async def refused(cluster: SimCluster, **fields: object) -> QuorumqError:
     with pytest.raises(QuorumqError) as caught:
         await produce(cluster, 3, **fields)
     return caught.value
-
-
-async def opened(
-    cluster: SimCluster, node_id: int, *, name: str | None = None
-) -> messaging_pb2.OpenProducerResponse:
-    channel = cluster.clients.channel(cluster.nodes[node_id].client_endpoint)
-    request = messaging_pb2.OpenProducerRequest(name=name, topics=["t"])
-    return await channel.unary(methods.OPEN_PRODUCER, request, timeout_s=5.0)
 
 
 @pytest.mark.longer

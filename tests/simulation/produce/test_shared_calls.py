@@ -10,8 +10,7 @@ from quorumq.errors import QuorumqError
 from quorumq.v1 import messaging_pb2
 from quorumq.v1.records_pb2 import Header, Record, RecordBatch, RecordList
 from tests.simulation.cluster import SimCluster
-from tests.simulation.produce.test_produce_order import GROUP_ID, leading, successor
-from tests.simulation.produce.test_producing import batch, produce, stored
+from tests.simulation.produce.harness import GROUP_ID, batch, leading, produce, stored, successor
 from tests.simulation.reading_harness import with_topic
 
 Result = messaging_pb2.ProduceResponse | BaseException

@@ -15,14 +15,8 @@ from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared
 from tests.simulation.backup.harness import with_backups
 from tests.simulation.compaction.harness import with_compaction
-from tests.simulation.produce.test_produce_order import GROUP_ID, leading, with_leader
-from tests.simulation.produce.test_producing import produce, stored
+from tests.simulation.produce.harness import GROUP_ID, leading, named, produce, stored, with_leader
 from tests.simulation.reading_harness import batch_of, with_topic
-
-
-def named(names, **fields):
-    """A name is the value and the id of its record. Capital letters have no id."""
-    return [Record(value=n.encode(), dedup_id="" if n.isupper() else n, **fields) for n in names]
 
 
 async def results(cluster, records, node_id=1, compressed=False):

@@ -2,10 +2,7 @@
 
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of
-from tests.simulation.produce.test_produce_order import with_leader
-from tests.simulation.produce.test_producing import produce
-from tests.simulation.produce.test_producing_refusals import identity, opened
-from tests.simulation.produce.test_shared_entries import named
+from tests.simulation.produce.harness import identity, named, opened, produce, with_leader
 from tests.simulation.reading_harness import batch_of
 
 

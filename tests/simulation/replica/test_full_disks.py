@@ -18,7 +18,7 @@ from quorumq.errors import QuorumqError
 from tests.simulation.admin_harness import create, produce
 from tests.simulation.cluster import SimNode
 from tests.simulation.loop import run_simulation
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.replication.test_cluster import Writer, agreed
 from tests.simulation.replication.test_membership import Members
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.simulation.cluster import SimCluster
-from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import (
     Follower,
     batch_of,

@@ -4,7 +4,7 @@ from node.messaging.routing.hashing import HashMatcher
 from node.store.metadata.routing.model import StoredBinding
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.records_pb2 import Header, Record
 from tests.simulation.api.adapters import ANYONE, api_of
 
 
@@ -75,3 +75,22 @@ class RoutingCaller:
         result = await self.publish(exchange, *keys, **fields)
         assert not result.HasField("error"), result.error
         return sorted(result.queues)
+
+
+BINDINGS = 600
+
+
+SHARED = Header(name="shared", value=b"1")
+
+
+async def bind_all(caller, bindings):
+    for first in range(0, len(bindings), 200):
+        await caller.call("bind", pb.BindRequest, bindings=bindings[first : first + 200])
+
+
+def numbered(source, mode=b"all", count=BINDINGS):
+    mode = Header(name="x-match", value=mode)
+    return [
+        pb.Binding(source=source, queue="q", routing_key=f"#.{n}", arguments=[mode, SHARED])
+        for n in range(count)
+    ]

@@ -10,8 +10,7 @@ from node.messaging.routing import topology
 from node.protocols.amqp import methods as m
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.routing.exchanges import RoutingCaller
-from tests.simulation.routing.test_paced_routing import bind_all, numbered
+from tests.simulation.routing.exchanges import RoutingCaller, bind_all, numbered
 
 BINDINGS = 30
 

@@ -12,13 +12,9 @@ from node.messaging.routing.router import ExchangeRouter
 from node.protocols.amqp import methods as m
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
-from quorumq.v1.records_pb2 import Header
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
-from tests.simulation.routing.exchanges import RoutingCaller
-
-BINDINGS = 600
-SHARED = Header(name="shared", value=b"1")
+from tests.simulation.routing.exchanges import BINDINGS, SHARED, RoutingCaller, bind_all, numbered
 
 
 @pytest.fixture(autouse=True)
@@ -49,19 +45,6 @@ def calls_of(monkeypatch, owner, name):
 
     monkeypatch.setattr(owner, name, counting)
     return calls
-
-
-async def bind_all(caller, bindings):
-    for first in range(0, len(bindings), 200):
-        await caller.call("bind", pb.BindRequest, bindings=bindings[first : first + 200])
-
-
-def numbered(source, mode=b"all", count=BINDINGS):
-    mode = Header(name="x-match", value=mode)
-    return [
-        pb.Binding(source=source, queue="q", routing_key=f"#.{n}", arguments=[mode, SHARED])
-        for n in range(count)
-    ]
 
 
 @pytest.mark.longer

@@ -93,3 +93,8 @@ async def salvage(cluster, *, lost=(), flipped=()):
 
     await cluster.until(is_serving, "leaders")
     return findings
+
+
+def keys_in(node, group_id, kind=b""):
+    prefix = group_id.to_bytes(8) + kind
+    return [key for key, _ in node.engine.scan(prefix, keys.prefix_end(prefix))]

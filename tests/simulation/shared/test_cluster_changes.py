@@ -9,20 +9,14 @@ from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import errors
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.admin_harness import produce
 from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import Client
 from tests.simulation.harness import simulated
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.shared.admin import alter, topic_of
+from tests.simulation.shared.filled import create_filled
 
 pytestmark = pytest.mark.longer
-
-
-async def create_filled(cluster, *names):
-    await Client(cluster).topics(*names, placement=pb.PLACEMENT_SHARED)
-    for name in names:
-        await produce(cluster, name, 0, name.encode())
 
 
 def voters(cluster):

@@ -15,7 +15,7 @@ from quorumq.v1.admin_pb2 import PLACEMENT_DEDICATED
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_full_disks import set_full
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
-from tests.simulation.api.test_publisher import held_bytes
+from tests.simulation.api.publishing import held_bytes
 from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.mqtt.test_routing import offline
 from tests.simulation.routing.exchanges import RoutingCaller

@@ -14,6 +14,7 @@ from tests.simulation.api.adapters import with_api
 from tests.simulation.coordinator.harness import Client
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.shared.admin import topic_of
+from tests.simulation.shared.filled import create_filled
 from tests.simulation.shared.harness import (
     lead_on,
     shared_replicas,
@@ -21,7 +22,6 @@ from tests.simulation.shared.harness import (
     stored_pages,
     until_parked,
 )
-from tests.simulation.shared.test_cluster_changes import create_filled
 
 
 @pytest.mark.longer

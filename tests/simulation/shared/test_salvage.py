@@ -12,7 +12,7 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.damage import instance_keys, instance_of
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.redis.harness import with_redis
-from tests.simulation.shared.harness import checkpoint, salvage, until_parked
+from tests.simulation.shared.harness import checkpoint, keys_in, salvage, until_parked
 from tests.tiers import tiered
 
 KEYS = [f"s{n}" for n in range(6)]
@@ -32,11 +32,6 @@ async def contents(cluster, names=KEYS):
         entries = await client.call("XRANGE", key, "-", "+")
         found[key] = [(int(entry_id.split(b"-")[0]), fields[1]) for entry_id, fields in entries]
     return found
-
-
-def keys_in(node, group_id, kind=b""):
-    prefix = group_id.to_bytes(8) + kind
-    return [key for key, _ in node.engine.scan(prefix, keys.prefix_end(prefix))]
 
 
 def expected(numbers):

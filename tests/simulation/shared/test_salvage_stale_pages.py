@@ -7,8 +7,7 @@ from node.store.storage import keys
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.damage import instance_keys, instance_of
 from tests.simulation.harness import simulated
-from tests.simulation.shared.harness import checkpoint, salvage, until_parked
-from tests.simulation.shared.test_salvage import keys_in
+from tests.simulation.shared.harness import checkpoint, keys_in, salvage, until_parked
 
 pytestmark = pytest.mark.longer
 NAMES = "deleted", "kept", "replaced"
