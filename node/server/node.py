@@ -62,6 +62,7 @@ from node.base.system_calls import resident_bytes
 from node.base.tls.exposure import certificate_warnings, exposure_warnings
 from node.base.work.runners import InputTurns
 from node.log.produce.service import ProduceLimits
+from node.messaging.routing.sns.forms import arn_prefix
 from node.partition.commands import NewerMachineVersion
 from node.protocols.connection.budget import NodeInput
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
@@ -612,6 +613,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
         mqtt=SubscriptionLimits(config.mqtt_subscriptions_max, config.mqtt_subscription_bytes_max),
         protocol_endpoints=config.protocol_endpoints,
         exposure=tuple(exposure_warnings(config)),
+        sns_arn_prefix=arn_prefix(config.sqs_region, config.sqs_account),
     )
 
 

@@ -147,6 +147,7 @@ from node.messaging.queues.transient.inspection import TransientInspector
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.service import RoutingCore
+from node.messaging.routing.sns.forms import SnsOptions, arn_prefix
 from node.messaging.schedules.rounds import RoundRunner
 from node.messaging.schedules.service import ScheduleService
 from node.messaging.schedules.timer import ScheduleTimer
@@ -185,6 +186,7 @@ class ServiceOptions:
     protocol_endpoints: Mapping[str, str] = field(default_factory=dict)  # `host:port` by protocol
     exposure: tuple[str, ...] = ()  # the warnings about unprotected ports
     mqtt: SubscriptionLimits = field(default_factory=SubscriptionLimits)
+    sns_arn_prefix: str = arn_prefix(default_of("sqs_region"), default_of("sqs_account"))
     records_history: bool = True
     mirror_secrets_dir: Path | None = None
     connect_source: Connect = connect_grpc  # of a mirror of another quorumq cluster
@@ -431,6 +433,7 @@ class Services:
             budget=dispatchers.budget,
             tasks=tasks,
             open_default_target=self._open_default_target,
+            sns=SnsOptions(self._options.sns_arn_prefix, self._cluster.platform.clock.wall_ms),
         )
         self._live = LiveFanOut(cluster, self._routing.work, counters, tasks)
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)

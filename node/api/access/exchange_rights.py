@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from node.api.auth.permissions import Action, Permission
 from node.messaging.routing.router import Route, RoutedQueue, resource_of
@@ -57,7 +58,8 @@ def route_effects(route: Route) -> Iterator[Permission]:
     for name in route.exchanges:
         if name != DEFAULT_EXCHANGE:
             yield exchange_right(Action.PRODUCE, route.exchange.namespace, name)
-    for queue in route.destinations:
+    redrives = (queue.redrive for queue in route.destinations if queue.redrive is not None)
+    for queue in chain(route.destinations, redrives):
         if queue.resource:
             key = resource_of(route.exchange.namespace, queue.name) if queue.subscription else ""
             yield Permission(Action.PRODUCE, queue.resource, alias=key)

@@ -353,6 +353,8 @@ class ForwardIndex:
 
     def _forget(self, queue: Endpoint) -> None:
         """Frees the memory of a deleted queue, since clients keep binding new temporary ones."""
+        if self._catalog.bindings_to_queue(queue.resource):
+            return  # An SNS subscription will feed the next queue of this name.
         if queue not in self._by_target and not self._catalog.topic_by_name(queue.resource):
             self._reached.discard(queue)
 

@@ -16,6 +16,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.exchanges import topology_listing as forms
 from node.api.exchanges.publishing import ExchangePublisher
+from node.api.exchanges.sns import SnsApi
 from node.api.queues.calls import QueueApi
 from node.base.records.extra_keys import ExtraKeys, add_extra_keys, seal_keys
 from node.base.records.headers import remove_route
@@ -72,6 +73,7 @@ class RoutingApi:
             "DeleteExchange", self._delete, partial(_named_rule, Action.ADMIN)
         )
         self.list_bindings = query("ListBindings", self._list_bindings, AUTHENTICATED)
+        self.sns = SnsApi(core, admission, self._binding_rights)
         self._review_exchange = queues.review_exchange
         self.declare_queue = partial(queues.declare_queue, prefers_shared=False)
         self.get_queue = queues.get_queue

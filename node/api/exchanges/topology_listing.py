@@ -4,36 +4,38 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import islice
 
 from google.protobuf.message import Message
 
 from node.api.access.exchange_rights import describe_right, exchange_right
-from node.api.auth.permissions import Action
+from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.rpc import paging
 from node.base.rpc.errors import bad_request, check_within
-from node.messaging.routing.arguments import arguments_of, stored_arguments
+from node.messaging.routing.arguments import arguments_of
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
 from node.messaging.routing.service import RoutingCore
+from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, with_stored_arguments
 from node.messaging.routing.topology import default_exchange_refusal
 from node.store.metadata.routing.model import (
     BINDINGS_PER_COMMAND_MAX,
     DEFAULT_EXCHANGE,
     PREDECLARED,
     ROUTING_NAME_BYTES_MAX,
+    SNS_TOPIC_BYTES_MAX,
     ExchangeKind,
     StoredBinding,
     StoredExchange,
 )
 from node.store.metadata.routing.tables import RoutingTables
-from node.store.metadata.topics.recorded_arguments import check_arguments
+from node.store.metadata.topics.recorded_arguments import ARGUMENTS_BYTES_MAX, check_arguments
 from quorumq.v1 import routing_pb2 as pb
 
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000
+_PAGE_SNS_BYTES_MAX = 1 << 20
 
 _ARGUMENTS_PER_TURN = 5_000
 
@@ -53,7 +55,9 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         )
     _check_hash_settings(config)
     if config.HasField("arguments_json"):
-        check_arguments(config.arguments_json)
+        is_topic = f'"{TOPIC_ATTRIBUTES}"' in config.arguments_json
+        bytes_max = SNS_TOPIC_BYTES_MAX if is_topic else ARGUMENTS_BYTES_MAX
+        check_arguments(config.arguments_json, bytes_max)
     alternate = _optional_name(config, "alternate_exchange")
     default_alternate = _optional_name(config, "default_alternate_exchange")
     return StoredExchange(
@@ -121,7 +125,7 @@ async def with_arguments(
     rows = []
     count = 0
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
-        rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
+        rows.append(with_stored_arguments(row, binding.arguments))
         count += len(binding.arguments)
         if count > _ARGUMENTS_PER_TURN:
             count = 0
@@ -163,7 +167,7 @@ def exchange_page(
     visible = sorted(
         (namespace, name)
         for namespace, name in names
-        if name.startswith(request.prefix) and _may_see(context, namespace, name)
+        if name.startswith(request.prefix) and may_see(context, namespace, name)
     )
     # A space sorts before every character of a namespace.
     chosen, token = paging.page(visible, " ".join, size=request.page_size, token=request.page_token)
@@ -183,11 +187,13 @@ def binding_page(
     candidates = _selected(core.catalog, request, context, after=int(after))
     response = pb.ListBindingsResponse()
     last_number = 0
+    sns_bytes = 0
     for row in islice(candidates, _EXAMINED_MAX):
         last_number = row.number
-        if _may_see_binding(core, row, context):
+        if may_see_binding(core, row, context):
             response.bindings.append(_public_binding(row))
-            if len(response.bindings) == size:
+            sns_bytes += len(row.sns_attributes)
+            if len(response.bindings) == size or sns_bytes > _PAGE_SNS_BYTES_MAX:
                 break
     if next(candidates, None) is not None:
         response.next_page_token = paging.token_of(str(last_number))
@@ -223,22 +229,24 @@ def _public_binding(row: StoredBinding) -> pb.Binding:
         queue=row.destination if row.queue_key else None,
         exchange=None if row.queue_key else row.destination,
         routing_key=row.routing_key,
-        arguments=arguments_of(row.arguments),
+        arguments=arguments_of(row.arguments + row.sns_attributes),
     )
 
 
-def _may_see(context: RequestContext, namespace: str, exchange: str) -> bool:
+def may_see(context: RequestContext, namespace: str, exchange: str) -> bool:
     return context.authorizer is None or context.has(
         exchange_right(Action.DESCRIBE, namespace, exchange)
     )
 
 
-def _may_see_binding(core: RoutingCore, row: StoredBinding, context: RequestContext) -> bool:
+def may_see_binding(core: RoutingCore, row: StoredBinding, context: RequestContext) -> bool:
     if context.authorizer is None:
         return True
-    if not _may_see(context, row.namespace, row.source):
+    if not may_see(context, row.namespace, row.source):
         return False
     if not row.queue_key:
-        return _may_see(context, row.namespace, row.destination)
+        return may_see(context, row.namespace, row.destination)
     queue = core.router.queue(row.queue_key)
+    if queue is None and row.sns_attributes:
+        return context.has(Permission(Action.DESCRIBE, row.queue_key))
     return queue is not None and context.has(describe_right(queue))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.base.records.ingest import HEADERS_MAX
-from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
+from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, HEADER_TYPE_STRING, Header, Record
 
 # A record without this header came through the default exchange, or through none.
 EXCHANGE_HEADER = "x-quorumq-exchange"
@@ -56,3 +56,14 @@ def exchange_field(exchange: str) -> bytes:
         return b""
     header = Header(name=EXCHANGE_HEADER, value=exchange.encode(), type=HEADER_TYPE_STRING)
     return Record(headers=[header]).SerializeToString()
+
+
+def sns_topic_field(exchange: str) -> bytes:
+    """Works like `exchange_field` for the copy of an SNS subscription. The header's type marks it,
+    because SQS must not show it as an attribute."""
+    header = Header(name=EXCHANGE_HEADER, value=exchange.encode(), type=HEADER_TYPE_BYTES)
+    return Record(headers=[header]).SerializeToString()
+
+
+def names_sns_topic(header: Header) -> bool:
+    return header.type == HEADER_TYPE_BYTES and header.name == EXCHANGE_HEADER

@@ -97,6 +97,8 @@ def kept_topology(
     def has_destination(row: StoredBinding) -> bool:
         if not row.queue_key:
             return is_kept(row.namespace, row.destination)
+        if row.sns_attributes:  # It needs no queue.
+            return True
         return bool(row.subscription_id) and row.subscription_id in subscription_ids
 
     return exchanges, [
@@ -109,12 +111,13 @@ def kept_topology(
 def restored_bindings(
     catalog: BackupCatalog, subscription_ids: Mapping[str, str], *, includes_exchanges: bool
 ) -> list[StoredBinding]:
-    """Returns the bindings to these queues with their new ids, and perhaps those to exchanges."""
+    """Returns the bindings to these queues with their new ids, and perhaps those that belong to
+    exchanges: bindings between them, and SNS subscriptions."""
     rows = []
     for row in catalog.bindings:
         if row.subscription_id in subscription_ids:
             row.subscription_id = subscription_ids[row.subscription_id]
-        elif row.queue_key or not includes_exchanges:
+        elif (row.queue_key and not row.sns_attributes) or not includes_exchanges:
             continue
         rows.append(row)
     return rows

@@ -1,4 +1,5 @@
-"""Counts the messages that an exchange or MQTT had no receiver for."""
+"""Counts the messages that an exchange or MQTT had no receiver for, and those that the queue of
+an SNS subscription has not received."""
 
 from __future__ import annotations
 
@@ -12,6 +13,9 @@ from node.store.metadata.routing.model import StoredExchange
 
 _KEY_CHARACTERS_MAX = 255
 _SAMPLED_KEYS = 64
+
+# These are the operation, the scope, the namespace, and the exchange's name and number.
+_Source = tuple[str, model.Scope, str, str, int]
 
 
 @dataclass(slots=True)
@@ -27,18 +31,20 @@ class UnroutableMessages:
     def __init__(self, counters: NodeCounters, on_first: Callable[[], None]) -> None:
         self._counters = counters
         self._on_first = on_first
-        # The key has the scope, the namespace, and the exchange's name and number.
-        self._tallies: dict[tuple[model.Scope, str, str, int], _Tally] = {}
+        self._tallies: dict[_Source, _Tally] = {}
 
     def at_exchange(self, exchange: StoredExchange, key: str | None) -> None:
         self._counters.unroutable_messages += 1
-        self._add((model.Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number), key)
+        self._add(_source_of(model.UNROUTABLE, exchange), key)
+
+    def for_subscriber(self, topic: StoredExchange, queue: str) -> None:
+        self._add(_source_of(model.UNDELIVERED, topic), queue)
 
     def in_mqtt(self, namespace: str, topic: str) -> None:
         self._counters.mqtt_unroutable_messages += 1
-        self._add((model.Scope.MQTT, namespace, "", 0), topic)
+        self._add((model.UNROUTABLE, model.Scope.MQTT, namespace, "", 0), topic)
 
-    def _add(self, source: tuple[model.Scope, str, str, int], key: str | None) -> None:
+    def _add(self, source: _Source, key: str | None) -> None:
         if source not in self._tallies:
             self._tallies[source] = _Tally()
             self._on_first()
@@ -49,8 +55,10 @@ class UnroutableMessages:
 
     def take(self) -> Iterator[model.StoredEvent]:
         tallies, self._tallies = self._tallies, {}
-        for (scope, namespace, name, number), tally in tallies.items():
-            if scope is model.Scope.EXCHANGE:
+        for (operation, scope, namespace, name, number), tally in tallies.items():
+            if operation == model.UNDELIVERED:
+                detail = "a subscribed queue was missing or refused them"
+            elif scope is model.Scope.EXCHANGE:
                 self._counters.count_unroutable(f"{namespace}/{name}", tally.messages)
                 detail = "no queue matched"
             else:
@@ -58,7 +66,7 @@ class UnroutableMessages:
             # A shortened MQTT topic could escape the deny entry that hides the whole one.
             keys = [key for key in reversed(tally.keys) if len(key) <= _KEY_CHARACTERS_MAX]
             yield model.StoredEvent(
-                model.UNROUTABLE,
+                operation,
                 model.EventResource(scope, namespace, name),
                 str(number),
                 messages=tally.messages,
@@ -66,3 +74,7 @@ class UnroutableMessages:
                 is_continuous=True,
                 recent_keys=tuple(dict.fromkeys(keys))[: model.RECENT_KEYS_MAX],
             )
+
+
+def _source_of(operation: str, exchange: StoredExchange) -> _Source:
+    return operation, model.Scope.EXCHANGE, exchange.namespace, exchange.name, exchange.number

@@ -5,5 +5,6 @@ topology.py     declaring and deleting exchanges, binding and unbinding
 barrier.py      making a change known to every node that routes
 router.py       from an exchange and routing keys to queues, with matching.py and arguments.py
 copies.py       handing one copy to each queue
+sns/            what an SNS subscription adds to a binding: its filter, envelope and redrive
 publisher.py    batching the messages of one sender, with back-pressure
 """

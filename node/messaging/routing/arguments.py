@@ -14,12 +14,13 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 
 from node.base.rpc.errors import bad_request
-from node.store.metadata.routing.model import ARGUMENT_BYTES_MAX
+from node.store.metadata.routing.model import ARGUMENT_BYTES_MAX, SNS_ATTRIBUTES_BYTES_MAX
 from node.v1.routing_pb2 import BindingArguments
 from quorumq.v1 import records_pb2 as pb
 
 # Each argument takes at least two bytes, so reading this many is enough to refuse a longer list.
 ARGUMENTS_READ_MAX = ARGUMENT_BYTES_MAX // 2 + 1
+SNS_ROLE = "x-sns"  # See sns/model.py.
 _MATCH = "x-match"
 _MODES = (b"all", b"any", b"all-with-x", b"any-with-x")
 
@@ -42,8 +43,10 @@ def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
     message = BindingArguments(arguments=ordered)
     message.DiscardUnknownFields()
     data = message.SerializeToString(deterministic=True)
-    if len(data) > ARGUMENT_BYTES_MAX:
-        text = f"have {len(data)} bytes or more, but at most {ARGUMENT_BYTES_MAX} are allowed"
+    is_sns = any(header.name == SNS_ROLE for header in ordered)
+    bytes_max = SNS_ATTRIBUTES_BYTES_MAX if is_sns else ARGUMENT_BYTES_MAX
+    if len(data) > bytes_max:
+        text = f"have {len(data)} bytes or more, but at most {bytes_max} are allowed"
         raise bad_request("arguments", text)
     return data
 

@@ -100,6 +100,7 @@ class _Completion:
     sequence: CopySequence
     answer_by: float
     user: str
+    on_refusal: RefusalListener | None
     unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
     # By message index: the number of copies that were dropped without failing their message.
     missing: dict[int, int] = field(default_factory=dict)
@@ -112,8 +113,8 @@ class _Completion:
             self.failures[message_index] = failure
 
     def report(self, message_index: int, storage_id: str | None, refused: RequestRefused) -> None:
-        if self.sequence.on_refusal is not None:
-            self.sequence.on_refusal(self.messages[message_index], storage_id, refused)
+        if self.on_refusal is not None:
+            self.on_refusal(self.messages[message_index], storage_id, refused)
 
     def miss(self, message_index: int, refused: RequestRefused | None = None) -> None:
         self.missing[message_index] = self.missing.get(message_index, 0) + 1
@@ -312,17 +313,40 @@ class CopySender:
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure, unless the route is provisional.
         """
-        completion = _Completion(messages, failures, done, self._work, sequence, answer_by, user)
-        submit = partial(
-            self._publisher.submit,
-            answer_by=answer_by,
-            waits_for_disk=waits_for_disk,
-            user=user,
-            submitter=sequence,
+        completion = _Completion(
+            messages, failures, done, self._work, sequence, answer_by, user, sequence.on_refusal
         )
+        submit = self._submitter(completion, waits_for_disk)
         is_lone = len(messages) == 1 and not sequence.submissions
         if not (is_lone and self._send_lone(completion, submit)):
             sequence.add(self._hand_over(completion, submit))
+
+    def sending(
+        self,
+        sequence: CopySequence,
+        messages: Sequence[RoutedMessage],
+        failures: Failures,
+        done: Callable[[Failures], None],
+        on_refusal: RefusalListener,
+        *,
+        answer_by: float,
+        waits_for_disk: bool,
+        user: str,
+    ) -> Iterator[int]:
+        """Returns the steps of `send`, for a caller that adds them to the sequence itself."""
+        completion = _Completion(
+            messages, failures, done, self._work, sequence, answer_by, user, on_refusal
+        )
+        return self._hand_over(completion, self._submitter(completion, waits_for_disk))
+
+    def _submitter(self, completion: _Completion, waits_for_disk: bool) -> Callable[..., None]:
+        return partial(
+            self._publisher.submit,
+            answer_by=completion.answer_by,
+            waits_for_disk=waits_for_disk,
+            user=completion.user,
+            submitter=completion.sequence,
+        )
 
     def _send_lone(self, completion: _Completion, submit: Callable[..., None]) -> bool:
         """Sends a message whose only copy goes to a replicated queue, and so needs no sorting or

@@ -11,13 +11,15 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TypeVar
 
+from node.base.filters.sns_policy import FilteredMessage
 from node.base.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
 from node.base.work.steps import Steps
 from node.messaging.routing.arguments import Pair, condition_of
 from node.messaging.routing.hashing import HashMatcher
+from node.messaging.routing.sns.model import Subscription, is_subscription
 from node.store.metadata.routing.model import StoredBinding
 
 K = TypeVar("K", bound=Hashable)
@@ -150,7 +152,41 @@ class HeadersMatcher:
         return list(found.values())
 
 
-Matcher = DirectMatcher | TopicMatcher | HeadersMatcher | HashMatcher
+class FanoutMatcher:
+    """Parses the SNS subscriptions among the bindings. Other fanout exchanges need no matcher."""
+
+    def __init__(self) -> None:
+        self.subscriptions: dict[int, Subscription] = {}  # by the binding's number
+        self._bindings: _Bindings = {}
+
+    def add(self, binding: StoredBinding) -> None:
+        if is_subscription(binding):
+            self.subscriptions[binding.number] = Subscription.of(binding)
+        elif binding.sns_attributes:
+            return  # It leads to a dead-letter queue.
+        self._bindings[binding.number] = binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        self.subscriptions.pop(binding.number, None)
+        self._bindings.pop(binding.number, None)
+
+    def match(
+        self, message: Callable[[], FilteredMessage], found: dict[int, Subscription]
+    ) -> Steps[list[StoredBinding]]:
+        """Also adds the matching subscriptions to `found`. Only a filter calls `message`."""
+        matching = []
+        subscriptions = dict(self.subscriptions)
+        for binding in list(self._bindings.values()):
+            if (subscription := subscriptions.get(binding.number)) is not None:
+                policy = subscription.policy
+                if policy is not None and not (yield from policy.matching(message())):
+                    continue
+                found[binding.number] = subscription
+            matching.append(binding)
+        return matching
+
+
+Matcher = DirectMatcher | TopicMatcher | HeadersMatcher | HashMatcher | FanoutMatcher
 
 
 class ExchangeIndex:

@@ -10,11 +10,12 @@ queues by their keys, with None for a queue that does not exist.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 
+from node.base.filters.sns_policy import FilteredMessage
 from node.base.records.extra_keys import KEYS_MAX as KEYS_MAX
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import RequestRefused
@@ -33,11 +34,14 @@ from node.messaging.routing.matching import (
     BINDINGS_PER_STEP,
     DirectMatcher,
     ExchangeIndex,
+    FanoutMatcher,
     HeadersMatcher,
     Matcher,
     StepBudget,
     TopicMatcher,
 )
+from node.messaging.routing.sns.forms import CopyForm, filtered_message, form_of
+from node.messaging.routing.sns.model import Subscription
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.copies import awaits_promotion, is_standing_by
 from node.store.metadata.objects.mqtt_mappings import MappingDirectory
@@ -60,11 +64,12 @@ _EXCHANGE_US = 5
 _QUEUE_US = 8
 
 Headers = Callable[[], Iterable[Header]]
-LazyRecord = Callable[[], Record]  # It need not have its value.
+LazyRecord = Callable[[], Record]
 _CacheKey = tuple[str, str, tuple[str, ...]]  # namespace, exchange and routing keys
 
 _MATCHERS: dict[ExchangeKind, Callable[[], Matcher]] = {
     ExchangeKind.DIRECT: DirectMatcher,
+    ExchangeKind.FANOUT: FanoutMatcher,
     ExchangeKind.TOPIC: TopicMatcher,
     ExchangeKind.HEADERS: HeadersMatcher,
     ExchangeKind.CONSISTENT_HASH: HashMatcher,
@@ -83,6 +88,8 @@ class RoutedQueue:
     target: TransientTarget | None = None
     is_delayed: bool = False  # Every path to it passes a delayed exchange.
     partition: int | None = None  # This overrides the key, in a route without other queues.
+    form: CopyForm | None = None  # An SNS subscription leads to it, and determines its copy.
+    redrive: RoutedQueue | None = None  # takes the copy of that subscription if it is refused
 
     @property
     def storage_id(self) -> str:
@@ -103,10 +110,13 @@ class Route:
         "exchanges",
         "extra_copies",
         "field",
+        "has_subscribers",
         "is_provisional",
         "is_routed",
         "key",
+        "missing_subscribers",
         "partition",
+        "parts",
         "targets",
         "topic_ids",
     )
@@ -119,12 +129,17 @@ class Route:
         is_provisional: bool = False,
         exchanges: Iterable[str] = (),
         keys: Sequence[str] = (),
+        missing_subscribers: Sequence[tuple[StoredExchange, StoredBinding]] = (),
     ) -> None:
         self.exchange = exchange
         self.key = keys[0] if keys else ""
         self.exchanges = tuple(exchanges)  # The message passes these.
         self.is_provisional = is_provisional
         self.destinations = destinations
+        # These SNS subscriptions match, but have neither their queue nor a dead-letter queue.
+        self.missing_subscribers = missing_subscribers
+        self.has_subscribers = bool(missing_subscribers) or any(one.form for one in destinations)
+        self.parts: Mapping[CopyForm | None, Route] | None = None  # cached by sns/copies.py
         self.partition = destinations[0].partition if destinations else None
         self.is_routed = bool(destinations)
         # Queues that share a topic all see the one copy in it.
@@ -153,7 +168,17 @@ class _Message:
     is_cacheable: bool = True
     misses_queue: bool = False  # Its route names a queue that does not exist.
     is_skipped: Callable[[StoredBinding], bool] | None = None  # selects the bindings to ignore
+    subscriptions: dict[int, Subscription] = field(default_factory=dict)  # by binding, if matching
+    missing_subscribers: list[tuple[StoredExchange, StoredBinding]] = field(default_factory=list)
     _pairs: dict[Pair, None] | None = None
+    _filtered: FilteredMessage | None = None
+
+    def filtered(self) -> FilteredMessage:
+        """Returns the message as the filter policies of SNS see it."""
+        if self._filtered is None:
+            self.is_cacheable = False
+            self._filtered = filtered_message(self._record())
+        return self._filtered
 
     def pairs(self) -> Steps[dict[Pair, None]]:
         """Returns the headers as a headers exchange compares them, and converts them only once."""
@@ -266,12 +291,13 @@ class ExchangeRouter:
         seen = {first.name}
         walk = self._walk_on_standby if self._catalog.is_standby else self._walk
         queues = yield from walk(first, message, seen)
-        route = Route(first, queues, exchanges=seen, keys=keys)
+        missing = message.missing_subscribers
+        route = Route(first, queues, exchanges=seen, keys=keys, missing_subscribers=missing)
         if version != self._catalog.version:
             return route  # The catalog has changed between two steps, so it must not be cached.
         # A reply address may never be used again.
         if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
-            items = _ITEMS_PER_ROUTE + len(keys) + len(route.destinations) + len(seen) - 1
+            items = _ITEMS_PER_ROUTE + len(keys) + len(queues) + len(missing) + len(seen) - 1
             if self._cached_items + items > CACHED_ITEMS_MAX:
                 self._clear_cache()
             self._cached_items += items
@@ -309,8 +335,11 @@ class ExchangeRouter:
         if local_queues or is_from_mqtt:
             return local_queues
         message.is_skipped = None
+        missing_count = len(message.missing_subscribers)
+        queues = yield from self._walk(first, message, {first.name})
+        del message.missing_subscribers[missing_count:]  # Mirrored subscriptions lose nothing here.
         mirrored_queues = []
-        for queue in (yield from self._walk(first, message, {first.name})):
+        for queue in queues:
             if is_standing_by(catalog, catalog.topic_by_id(queue.topic_id)):
                 mirrored_queues.append(queue)
             yield _QUEUE_US
@@ -369,6 +398,9 @@ class ExchangeRouter:
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
                     next_names.append(binding.destination)
+                elif binding.number in message.subscriptions:
+                    self._add_subscriber(exchange, binding, message, found)
+                    yield 2 * _QUEUE_US
                 elif binding.queue_key not in found:
                     found[binding.queue_key] = self.queue(binding.queue_key)
                     yield _QUEUE_US
@@ -381,6 +413,35 @@ class ExchangeRouter:
                     seen.add(name)
                     exchanges.append(row)
                     yield 1
+
+    def _add_subscriber(
+        self,
+        topic: StoredExchange,
+        binding: StoredBinding,
+        message: _Message,
+        found: dict[str, RoutedQueue | None],
+    ) -> None:
+        """Adds the queue of an SNS subscription to `found`, or else its dead-letter queue."""
+        subscription = message.subscriptions[binding.number]
+
+        def subscribed(key: str, redrive: RoutedQueue | None) -> RoutedQueue | None:
+            if (queue := self._queues.get(key)) is None:
+                found[f"missing {key}"] = None
+                return None
+            form = form_of(topic, queue, is_raw=subscription.is_raw)
+            ids = queue.topic, queue.subscription, queue.topic_id
+            return RoutedQueue(queue.name, *ids, form=form, redrive=redrive)
+
+        # Its own binding proves that the subscriber has had the right to the dead-letter queue.
+        link = subscription.redrive
+        is_linked = link is not None and link.identity in self._catalog.binding_by_identity
+        redrive = subscribed(link.queue_key, None) if link and is_linked else None
+        if (queue := subscribed(binding.queue_key, redrive)) is not None:
+            found.setdefault(binding.queue_key, queue)
+        elif redrive is not None:
+            found[f"instead of {binding.queue_key}"] = redrive
+        else:
+            message.missing_subscribers.append((topic, binding))
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
         """Returns the key and the queue, or reply address, for a name at the default exchange."""
@@ -399,7 +460,8 @@ class ExchangeRouter:
     ) -> Steps[Sequence[StoredBinding]]:
         source = exchange.namespace, exchange.name
         bindings = self._catalog.bindings_from(*source)
-        if not bindings or exchange.kind is ExchangeKind.FANOUT:
+        is_fanout = exchange.kind is ExchangeKind.FANOUT
+        if not bindings or (is_fanout and not any(row.sns_attributes for row in bindings.values())):
             return list(bindings.values())
         index = self._catalog.binding_indexes.get(source)
         if index is None:
@@ -407,6 +469,8 @@ class ExchangeRouter:
             self._catalog.binding_indexes[source] = index
         assert isinstance(index, ExchangeIndex)
         matcher = yield from index.completed()
+        if isinstance(matcher, FanoutMatcher):
+            return (yield from matcher.match(message.filtered, message.subscriptions))
         if isinstance(matcher, HeadersMatcher):
             pairs = yield from message.pairs()
             return (yield from matcher.match(pairs))

@@ -19,8 +19,10 @@ from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.service import TransientQueues
 from node.messaging.routing.barrier import TopologyBarrier
-from node.messaging.routing.copies import CopySender, RoutedMessage
+from node.messaging.routing.copies import RoutedMessage
 from node.messaging.routing.router import ExchangeRouter, Route, RoutedQueue
+from node.messaging.routing.sns.copies import SnsCopySender
+from node.messaging.routing.sns.forms import SnsOptions
 from node.messaging.routing.topology import RoutingTopology
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter
@@ -49,6 +51,7 @@ class RoutingCore:
         budget: WorkBudget,
         tasks: TaskGroup,
         open_default_target: Callable[[str], Awaitable[None]],
+        sns: SnsOptions,
     ) -> None:
         """`open_default_target` creates the ActiveMQ.DLQ of a namespace."""
         self._open_default_target = open_default_target
@@ -56,15 +59,17 @@ class RoutingCore:
         self.catalog = catalog = partitions.catalog
         queues = QueueDirectory(catalog)
         self.barrier = barrier
-        self.topology = RoutingTopology(access, queues, transient.directory, barrier, tasks)
+        self.topology = RoutingTopology(
+            access, queues, transient.directory, barrier, tasks, partitions.ensure_cluster_version
+        )
         self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
         # The subscribers of a message from MQTT have it already, so it never leaves by a mapping.
         self.mqtt_router = ExchangeRouter(
             catalog, queues, transient.directory, self.work, reaches_mqtt=False
         )
         self._exclusive_queues = transient.directory
-        self.copies = CopySender(
-            catalog, publisher, transient, refused, unroutable, counters, self.work
+        self.copies = SnsCopySender(
+            catalog, publisher, transient, refused, unroutable, counters, self.work, sns=sns
         )
 
     async def route_letter(

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 
+from cluster import features
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import SLOW_RETRY_S, retry
@@ -26,6 +27,7 @@ from node.messaging.queues.transient.directory import TransientDirectory
 from node.messaging.routing.arguments import check_match_mode
 from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.hashing import check_weight
+from node.messaging.routing.sns.model import check_subscription
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.routing import commands as r
@@ -39,6 +41,8 @@ from node.store.metadata.routing.model import (
 
 # Every node applies a command in one turn of its event loop.
 _DROPPED_AT_ONCE_MAX = 500
+
+Rebinding = tuple[Sequence[StoredBinding], Sequence[StoredBinding]]  # to drop, and to add
 
 
 class _NoChange(Exception):
@@ -55,7 +59,9 @@ class RoutingTopology:
         transient: TransientDirectory,
         barrier: TopologyBarrier,
         tasks: TaskGroup,
+        ensure_version: Callable[[int], Awaitable[None]],
     ) -> None:
+        self.require_sns = partial(ensure_version, features.SNS)
         self._catalog = access.catalog
         self._access = access
         self._queues = queues
@@ -68,14 +74,20 @@ class RoutingTopology:
         return await self._access.fresh(deadline)
 
     async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
+        await self.find(namespace, name, deadline)
+        return self._existing(namespace, name)
+
+    async def find(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange | None:
         if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):
             await self._access.current(deadline)
-        return self._existing(namespace, name)
+        return self._catalog.exchange(namespace, name)
 
     async def declare(self, wanted: StoredExchange, deadline: Deadline) -> bool:
         """Returns whether the exchange is new."""
         if wanted.name == DEFAULT_EXCHANGE:
             raise default_exchange_refusal()
+        if wanted.extra_bytes:
+            await self.require_sns()
 
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
@@ -87,6 +99,24 @@ class RoutingTopology:
             return r.PutExchange(exchange=wanted)
 
         return await self._change(make, deadline) > 0
+
+    async def set_arguments(self, seen: StoredExchange, text: str, deadline: Deadline) -> bool:
+        """Changes the recorded arguments. Returns False if they are no longer those of `seen`."""
+        await self.require_sns()
+        is_set = False
+
+        def make() -> r.SetExchangeArguments | None:
+            nonlocal is_set
+            row = self._catalog.exchanges.get(seen.number)
+            is_set = row is not None and row.arguments_json in (seen.arguments_json, text)
+            if row is None or not is_set or row.arguments_json == text:
+                return None
+            return r.SetExchangeArguments(
+                number=row.number, replaced_json=row.arguments_json, arguments_json=text
+            )
+
+        await self._change(make, deadline)
+        return is_set
 
     async def delete(
         self, namespace: str, name: str, deadline: Deadline, *, if_unused: bool
@@ -129,7 +159,10 @@ class RoutingTopology:
     ) -> None:
         """Calls `delete`, which takes the queue's bindings with it, once few of them are left."""
         catalog = self._catalog
-        bindings = partial(catalog.bindings_to_queue, queue.key)
+
+        def bindings() -> Iterable[int]:
+            return (row.number for row in catalog.bindings_dropped_with(queue.key))
+
         if not _bindings_to_drop(bindings()):
             return await delete(call)
         return await self._delete_in_parts(
@@ -170,22 +203,42 @@ class RoutingTopology:
     async def bind(
         self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
     ) -> int:
-        """Returns the number of new bindings. `check` sees the catalog that each attempt uses."""
+        """Returns the number of new bindings. `check` sees the catalog that each attempt uses.
+
+        An SNS subscription replaces one that differs only in its attributes.
+        """
+        if any(row.sns_attributes for row in bindings):
+            await self.require_sns()
 
         def make() -> r.AddBindings | None:
             check()
-            existing = self._catalog.binding_by_identity
             rows = tuple(
                 self._checked_binding(row)
                 for row in bindings
-                if row.identity not in existing
-                or self._catalog.mirrors_of(row)  # It becomes local.
+                if self._stored(row) is None or self._catalog.mirrors_of(row)  # It becomes local.
             )
-            keys = (row.queue_key for row in rows if row.queue_key and not row.subscription_id)
+            unnumbered = (row for row in rows if not (row.subscription_id or row.sns_attributes))
+            keys = (row.queue_key for row in unnumbered if row.queue_key)
             objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
-            return r.AddBindings(bindings=rows, queue_objects=objects) if rows else None
+            existing = self._catalog.binding_by_identity
+            changed = (row for row in rows if row.sns_attributes and row.identity in existing)
+            replaced = tuple(existing[row.identity].number for row in changed)
+            command = r.AddBindings(bindings=rows, queue_objects=objects, replaced=replaced)
+            return command if rows else None
 
         return await self._change(make, deadline)
+
+    async def rebind(self, plan: Callable[[], Rebinding], deadline: Deadline) -> None:
+        """Replaces bindings of SNS subscriptions in one step. Each attempt calls `plan`."""
+        await self.require_sns()
+
+        def make() -> r.AddBindings | None:
+            dropped, added = plan()
+            rows = tuple(map(self._checked_binding, added))
+            replaced = tuple(row.number for row in dropped)
+            return r.AddBindings(bindings=rows, replaced=replaced) if rows or replaced else None
+
+        await self._change(make, deadline)
 
     async def unbind(
         self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
@@ -194,10 +247,7 @@ class RoutingTopology:
 
         def make() -> r.DropBindings | None:
             check()
-            existing = self._catalog.binding_by_identity
-            numbers = tuple(
-                existing[row.identity].number for row in bindings if row.identity in existing
-            )
+            numbers = tuple(row.number for row in filter(None, map(self._stored, bindings)))
             return r.DropBindings(numbers=numbers) if numbers else None
 
         return await self._change(make, deadline)
@@ -222,10 +272,17 @@ class RoutingTopology:
         await self._barrier.spread()
         return count
 
+    def _stored(self, row: StoredBinding) -> StoredBinding | None:
+        stored = self._catalog.binding_by_identity.get(row.identity)
+        return stored if stored and stored.sns_attributes == row.sns_attributes else None
+
     def _checked_binding(self, row: StoredBinding) -> StoredBinding:
         """Validates a binding, and adds the subscription id of a replicated destination queue."""
-        check_binding(self._existing(row.namespace, row.source).kind, row)
-        if not row.queue_key:
+        source = self._existing(row.namespace, row.source)
+        check_binding(source.kind, row)
+        if row.sns_attributes:
+            check_subscription(source, row)
+        elif not row.queue_key:
             self._existing(row.namespace, row.destination)
         elif (queue := self._queues.get(row.queue_key)) is not None:
             return replace(row, subscription_id=queue.subscription_id)

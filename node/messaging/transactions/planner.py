@@ -25,6 +25,7 @@ from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.routing.copies import COPY_BYTES, RoutedMessage, deleted_while_cut_off
 from node.messaging.routing.refusals import is_valid
 from node.messaging.routing.router import Route
+from node.messaging.routing.sns.copies import SnsCopySender
 from node.messaging.transactions.work import PlannedBatch, StepWork
 from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
 from node.store.metadata.catalog_access import CatalogAccess
@@ -55,6 +56,7 @@ class StepPlanner:
     positions: PositionService
     refused: RefusedCopies
     random: RandomSource
+    copies: SnsCopySender
 
     async def plan(
         self,
@@ -76,6 +78,7 @@ class StepPlanner:
                 text = f"the batches of a step may have {_EXPANDED_BYTES_MAX} bytes decompressed"
                 raise RequestRefused("BATCH_TOO_LARGE", text)
         if messages:
+            messages = await in_turns(self.copies.for_transaction(messages))
             refusals = await self._add_messages(work, messages)
             self._check_refusals(messages, refusals, drops_refused=drops_refused)
         for number, acks in enumerate(step.acks):

@@ -9,7 +9,7 @@ from node.log.produce.service import ProduceService
 from node.log.read.positions import PositionService
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.queues.transient.prepared import PreparedCopies
-from node.messaging.routing.copies import CopySender
+from node.messaging.routing.sns.copies import SnsCopySender
 from node.messaging.transactions.coordinators import Coordinators
 from node.messaging.transactions.driver import CoordinatorDriver, RunningAttempts
 from node.messaging.transactions.holds import CommitHolds
@@ -36,7 +36,7 @@ class TransactionService:
         plan_topic: TopicPlanner,
         produce: ProduceService,
         positions: PositionService,
-        copies: CopySender,
+        copies: SnsCopySender,
         prepared: PreparedCopies,
         refused: RefusedCopies,
         counters: NodeCounters,
@@ -63,7 +63,7 @@ class TransactionService:
             participants,
             attempts,
             unroutable=copies.unroutable,
-            planner=StepPlanner(router, access, positions, refused, random),
+            planner=StepPlanner(router, access, positions, refused, random, copies),
             produce=produce,
             groups=copies.group_requests,
             transient=TransientCopies(coordinators, copies, prepared, tasks),

@@ -15,7 +15,12 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
-from node.api.queues.arguments import ARGUMENTS_BYTES_MAX, DELIVERY_LIMIT_MAX
+from node.api.queues.arguments import (
+    ARGUMENTS_BYTES_MAX,
+    DELIVERY_LIMIT_MAX,
+    SNS_TOPIC_ATTRIBUTES,
+    SNS_TOPIC_BYTES_MAX,
+)
 from node.api.queues.streams import format_age, parse_age_ms
 from node.api.queues.streams import queue_type as queue_type
 from node.protocols.amqp.json_tables import json_text
@@ -209,10 +214,10 @@ def queue_config(
     return config
 
 
-def _as_json(arguments: Mapping[str, object]) -> str:
+def _as_json(arguments: Mapping[str, object], bytes_max: int = ARGUMENTS_BYTES_MAX) -> str:
     """Returns the stored form of the arguments, without the unknown ones unless all fit. Raises
     InvalidArgument."""
-    encode = partial(json_text, bytes_max=ARGUMENTS_BYTES_MAX)
+    encode = partial(json_text, bytes_max=bytes_max)
     with suppress(ValueError):
         return encode(arguments)
     known = {name: arguments[name] for name in _KNOWN_ARGUMENTS if name in arguments}
@@ -243,6 +248,7 @@ def exchange_config(
     if is_delayed:
         check_type = partial(_keyword, known=(*EXCHANGE_TYPES,))
         kind = str(_converted(DELAYED_TYPE, check_type, arguments.get(DELAYED_TYPE, "")))
+    bytes_max = SNS_TOPIC_BYTES_MAX if SNS_TOPIC_ATTRIBUTES in arguments else ARGUMENTS_BYTES_MAX
     config = routing_pb2.ExchangeConfig(
         type=EXCHANGE_TYPES[kind],
         durable=durable,
@@ -250,7 +256,7 @@ def exchange_config(
         internal=internal,
         alternate_exchange=alternate_exchange(arguments),
         delayed=is_delayed,
-        arguments_json=_as_json(arguments),
+        arguments_json=_as_json(arguments, bytes_max),
     )
     for field, name in HASH_ARGUMENTS.items():
         if name in arguments and config.type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:

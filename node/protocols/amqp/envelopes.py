@@ -58,8 +58,13 @@ class PublishEnvelope(NamedTuple):
     properties: bytes  # as consumers will receive them
     record_fields: bytes  # a serialized record without value
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
-    record: Callable[[], pb.Record]  # for consistent-hash exchanges
     asks_for_direct_reply: bool  # If so, `properties` has the channel's current reply address.
+
+    def record(self, body: bytes) -> pb.Record:
+        """Returns the whole record, for consistent-hash exchanges and the filters of SNS."""
+        record = pb.Record.FromString(self.record_fields)
+        record.value = body
+        return record
 
 
 def open_envelope(
@@ -118,7 +123,6 @@ def open_envelope(
         properties,
         record.SerializeToString(),
         lambda: headers_of(table),
-        lambda: record,
         asks_for_direct_reply,
     )
 

@@ -85,8 +85,9 @@ class ChannelPublishing:
         publisher = self._publisher
         # Room is needed only to begin a batch.
         if publisher is not None and (publisher.batch or publisher.has_room):
+            record = partial(envelope.record, body)
             route = publisher.route(
-                envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
+                envelope.exchange, envelope.routing_keys, envelope.headers, record
             )
             if route is not None:
                 self._accept(route, envelope, method, body)
@@ -148,7 +149,8 @@ class ChannelPublishing:
         connection = self._channel.connection
         publisher = await self._open_publisher()
         await self._wait_for_room(publisher)
-        address = envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
+        record = partial(envelope.record, body)
+        address = envelope.exchange, envelope.routing_keys, envelope.headers, record
         try:
             if (route := publisher.route(*address)) is None:
                 route = await _wait_as_blocked(connection, publisher.resolve(*address))

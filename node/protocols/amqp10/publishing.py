@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
@@ -48,13 +49,19 @@ _REMEMBERED_BYTES_MAX = 512
 AddressOf = Callable[[Properties], tuple[str, str]]
 
 
+_Headers = Callable[[], Iterable[Header]]
+
+
 class _Routing(NamedTuple):
-    """Holds the arguments of `ExchangePublisher.route`."""
+    """Holds the arguments of `ExchangePublisher.route` that do not depend on the body."""
 
     exchange: str
     keys: tuple[str, ...]
-    headers: Callable[[], Iterable[Header]]
-    record: Callable[[], Record]
+    headers: _Headers
+
+    def of(self, data: bytes) -> tuple[str, tuple[str, ...], _Headers, Callable[[], Record]]:
+        """Returns all arguments, for a serialized record."""
+        return *self, partial(Record.FromString, data)
 
 
 class ExchangeTarget(TargetTerminus):
@@ -97,7 +104,7 @@ class ExchangeTarget(TargetTerminus):
             return self._add_within(within, delivery, routing, data)
         publisher = self.publisher
         is_quick = len(data) < LARGE_BYTES and (publisher.batch or publisher.has_room)
-        route = publisher.route(*routing) if is_quick else None
+        route = publisher.route(*routing.of(data)) if is_quick else None
         if route:
             self._add(delivery, routing, route, data)
             return None
@@ -123,7 +130,7 @@ class ExchangeTarget(TargetTerminus):
         if len(keys) > 1:
             add_extra_keys(record, ExtraKeys(keys[1:]))
         headers = message.annotations | message.application_properties
-        routing = _Routing(exchange, keys, lambda: routing_headers(headers), lambda: record)
+        routing = _Routing(exchange, keys, lambda: routing_headers(headers))
         if ignored := ignored_annotations(message, unsupported=RECURRENCE):
             self._unreported = routing, ignored
         fields = record.SerializeToString()
@@ -153,7 +160,8 @@ class ExchangeTarget(TargetTerminus):
         if not publisher.has_room:
             await publisher.room()
         try:
-            route = publisher.route(*routing) or await publisher.resolve(*routing)
+            address = routing.of(data)
+            route = publisher.route(*address) or await publisher.resolve(*address)
         except RequestRefused as refused:
             self._reject([delivery], refused)
         else:
@@ -187,11 +195,11 @@ class ExchangeTarget(TargetTerminus):
 
         async def resolve_and_add() -> None:
             try:
-                add(await self.publisher.resolve(*routing))
+                add(await self.publisher.resolve(*routing.of(data)))
             except RequestRefused as refused:
                 reject(self._link, [delivery], refused, within)
 
-        if (known_route := self.publisher.route(*routing)) is None:
+        if (known_route := self.publisher.route(*routing.of(data))) is None:
             return resolve_and_add()
         add(known_route)
         return None

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import ClassVar, NamedTuple
 
 from node.base.rpc.errors import RequestRefused
 
@@ -101,11 +102,13 @@ _CODE_OF_REASON = {
 
 
 class SqsError(Exception):
-    """Ends a request, or one entry of a batch, with the error of this name in `KINDS`."""
+    """Ends a request, or one entry of a batch, with the error of this name in `kinds`."""
+
+    kinds: ClassVar[Mapping[str, ErrorKind]] = KINDS
 
     def __init__(self, code: str, message: str) -> None:
         self.code = code
-        self.kind = KINDS[code]
+        self.kind = self.kinds[code]
         # Messages quote the request, which may contain what XML cannot carry.
         self.message = NOT_TEXT.sub("\ufffd", message[:_MESSAGE_LENGTH_MAX])
         super().__init__(f"{code}: {self.message}")

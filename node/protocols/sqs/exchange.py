@@ -16,6 +16,7 @@ from node.protocols.sqs.shapes import Parameters
 # A message has at most 1 MiB, and escaping can triple that in either format.
 REQUEST_BYTES_MAX = 4 << 20
 UNKNOWN_OPERATION = "Unknown"
+WARNING_HEADER = "x-quorumq-warning"
 _JSON = "application/x-amz-json-1.0"
 _QUERY_JSON = "application/json"
 _XML = "text/xml; charset=utf-8"

@@ -45,18 +45,21 @@ class QueueListings(QueueOperations):
     ) -> Parameters:
         """Builds a page of URLs under `member`. `list_after` takes a queue name and a count."""
         size = integer(call.parameters, "MaxResults", 1, PAGE_MAX, PAGE_MAX)
-        after = _name_in(call.parameters.get("NextToken", ""))
+        after = name_in(call.parameters.get("NextToken", ""))
         queues = sorted(await list_after(after, size + 1), key=lambda queue: queue.key)
         names = [queue.name for queue in queues]
         urls = [self._resolver.url(name, call) for name in sorted(names[:size])]
         page: Parameters = {member: urls}
         if len(names) > size and "MaxResults" in call.parameters:
-            token = f"{_TOKEN_PREFIX}{names[size - 1]}".encode()
-            page["NextToken"] = base64.urlsafe_b64encode(token).decode()
+            page["NextToken"] = token_after(names[size - 1])
         return page
 
 
-def _name_in(token: str) -> str:
+def token_after(name: str) -> str:
+    return base64.urlsafe_b64encode(f"{_TOKEN_PREFIX}{name}".encode()).decode()
+
+
+def name_in(token: str) -> str:
     try:
         text = base64.urlsafe_b64decode(token).decode()
     except ValueError:

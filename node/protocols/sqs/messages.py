@@ -11,6 +11,7 @@ else is in `protocol_data`. That is a stored format, which every later release m
         x   AWSTraceHeader
         t   the DataType of each attribute whose header does not imply it, by name
         a   the attributes whose names are not allowed for headers, by name, as in a request
+        n   the members Subject and SequenceNumber of the envelope, if it was published to SNS
 
 That object is called the *details*. Functions that return `Steps` yield their estimated cost in
 microseconds, so that a large message does not stall the event loop.
@@ -31,7 +32,7 @@ from urllib.parse import quote_from_bytes
 
 import orjson
 
-from node.api.records import WireProtocol, payload_of, protocol_data
+from node.api.records import WireProtocol, names_sns_topic, payload_of, protocol_data
 from node.base.work.steps import STEP_BYTES, Steps, append_parts, pass_over
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, invalid_value
 from node.protocols.sqs.identifiers import UUID_BYTES
@@ -78,6 +79,7 @@ class SqsMessage:
     deduplication_id: str = ""
     trace_header: str = ""
     sender: str = ""
+    notification: dict[str, str] | None = None  # for SNS's envelope; it is not read back
 
 
 @dataclass(slots=True)
@@ -121,6 +123,8 @@ def to_record(message: SqsMessage, *, sent_at_ms: int, is_fifo: bool) -> pb.Reco
         details["d"] = message.deduplication_id
     if message.trace_header:
         details["x"] = message.trace_header
+    if message.notification:
+        details["n"] = message.notification
     payload = _FORMAT + message.message_id + (orjson.dumps(details) if details else b"")
     record.protocol_data = protocol_data(WireProtocol.SQS, payload)
     return record
@@ -195,6 +199,8 @@ def _read_header(header: pb.Header, stored: StoredMessage, *, is_text: bool) -> 
         if name == "reason" or not stored.dead_letters:
             stored.dead_letters.append({})
         stored.dead_letters[-1][name] = header.value
+    elif names_sns_topic(header):
+        return
     elif header.value and name not in attributes and not name_problem(name):
         attributes[name] = _attribute_of(header.type, header.value, is_text=is_text)
 

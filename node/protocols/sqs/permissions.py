@@ -36,7 +36,7 @@ class QueuePermissions(QueueOperations):
 
         def change(current: SqsQueue) -> QueueChange:
             policy, statements = _policy(current)
-            if any(_has_label(existing, statement["Sid"]) for existing in statements):
+            if any(has_label(existing, statement["Sid"]) for existing in statements):
                 raise invalid_value("Label", statement["Sid"], "Already exists.")
             if len(statements) >= STATEMENTS_MAX:
                 message = f"A policy can have at most {STATEMENTS_MAX} statements."
@@ -54,7 +54,7 @@ class QueuePermissions(QueueOperations):
 
         def change(current: SqsQueue) -> QueueChange:
             policy, statements = _policy(current)
-            kept = [existing for existing in statements if not _has_label(existing, label)]
+            kept = [existing for existing in statements if not has_label(existing, label)]
             if len(kept) == len(statements):
                 where = "" if statements else " on existing policy"
                 raise invalid_value("Label", label, f"can't find label{where}.")
@@ -90,13 +90,13 @@ def _statement(parameters: Parameters, queue_arn: str) -> Parameters:
     return {
         "Sid": label,
         "Effect": "Allow",
-        "Principal": {"AWS": _one_or_many([f"arn:aws:iam::{one}:root" for one in accounts])},
-        "Action": _one_or_many([f"SQS:{action}" for action in actions]),
+        "Principal": {"AWS": one_or_many([f"arn:aws:iam::{one}:root" for one in accounts])},
+        "Action": one_or_many([f"SQS:{action}" for action in actions]),
         "Resource": queue_arn,
     }
 
 
-def _one_or_many(values: list[str]) -> str | list[str]:
+def one_or_many(values: list[str]) -> str | list[str]:
     return values[0] if len(values) == 1 else values
 
 
@@ -106,7 +106,7 @@ def _policy(queue: SqsQueue) -> tuple[Parameters, list[Any]]:
     return policy, statements if isinstance(statements, list) else [statements]
 
 
-def _has_label(statement: Any, label: str) -> bool:
+def has_label(statement: Any, label: str) -> bool:
     return isinstance(statement, dict) and statement.get("Sid") == label
 
 

@@ -14,6 +14,7 @@ from node.protocols.sqs.errors import QUEUE_GONE, SqsError
 from node.protocols.sqs.exchange import (
     REQUEST_BYTES_MAX,
     UNKNOWN_OPERATION,
+    WARNING_HEADER,
     SqsRequest,
     SqsResponse,
     error_response,
@@ -28,10 +29,11 @@ from node.protocols.sqs.resolver import QueueResolver
 from node.protocols.sqs.sending import MessageSender
 from node.protocols.sqs.settling import MessageSettler
 from node.protocols.sqs.shapes import REQUESTS, Parameters
+from node.protocols.sqs.sns.protocol import SnsProtocol, is_for_sns
 from node.protocols.sqs.tags import QueueTags
 
 OPERATIONS = tuple(REQUESTS)
-WARNING_HEADER = "x-quorumq-warning"
+SNS_REQUEST = "SNS"
 
 _Serve = Callable[[SqsCall], Awaitable[Parameters | None]]
 
@@ -44,6 +46,7 @@ class SqsProtocol:
         resolver = QueueResolver(api, account=account, region=region)
         sender = MessageSender(resolver)
         settler = MessageSettler(resolver)
+        self._sns = SnsProtocol(resolver, region)
         self._receiver = MessageReceiver(resolver)
         # These use this node's copy of the catalog, so they work while the controller is down.
         self._on_messages: dict[str, _Serve] = {
@@ -84,6 +87,8 @@ class SqsProtocol:
         operation = UNKNOWN_OPERATION
         try:
             operation, parameters = await self._work.run(parse_request(request))
+            if operation == SNS_REQUEST:
+                return await self._sns.handle(request, parameters, context)
             call = SqsCall(request, parameters, context)
             try:
                 result = await self._run(operation, call)
@@ -115,7 +120,8 @@ class SqsProtocol:
 
 
 def parse_request(request: SqsRequest) -> Steps[tuple[str, Parameters]]:
-    """Returns the operation and its parameters, from either wire format. Raises SqsError."""
+    """Returns the operation and its parameters, from either wire format. For a request to SNS, it
+    returns SNS_REQUEST and the fields of the form. Raises SqsError."""
     if len(request.body) > REQUEST_BYTES_MAX:
         message = f"The request is longer than {REQUEST_BYTES_MAX} bytes."
         raise SqsError("RequestEntityTooLarge", message)
@@ -127,6 +133,8 @@ def parse_request(request: SqsRequest) -> Steps[tuple[str, Parameters]]:
     else:
         query = request.query.encode(errors="surrogateescape")
         fields = yield from query_format.fields_of(query, request.body)
+        if is_for_sns(fields):
+            return SNS_REQUEST, fields
         operation = query_format.operation_of(fields)
         parameters = query_format.parse(operation, fields)
     yield from pass_over(len(request.body))  # The operation checks and converts its values next.

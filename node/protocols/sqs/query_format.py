@@ -61,8 +61,13 @@ def fields_of(*forms: bytes) -> Steps[Fields]:
     return root
 
 
+def text_of(fields: Fields, name: str) -> str:
+    text: str = fields.get(name, {}).get(_VALUE, "")
+    return text
+
+
 def operation_of(fields: Fields) -> str:
-    action: str = fields.get("Action", {}).get(_VALUE, "")
+    action = text_of(fields, "Action")
     if not action:
         raise SqsError("MissingAction", "The request must contain the parameter Action.")
     if action not in REQUESTS:
@@ -72,7 +77,7 @@ def operation_of(fields: Fields) -> str:
 
 
 def parse(operation: str, fields: Fields) -> Parameters:
-    return _structure(fields, REQUESTS[operation])
+    return parse_structure(fields, REQUESTS[operation])
 
 
 def _unquoted(data: bytes) -> Steps[str]:
@@ -102,12 +107,15 @@ def _unescaped(data: bytes) -> bytes:
     return escaped.decode("unicode_escape").encode("latin-1")
 
 
-def _structure(node: Fields, structure: Structure) -> Parameters:
+def parse_structure(node: Fields, structure: Structure) -> Parameters:
     parameters = {}
     for name, shape in structure.items():
         # Clients that were generated from a model without the Query names use the JSON names.
         is_collection = isinstance(shape, ListShape | MapShape)
-        child = node.get(getattr(shape, "query_name", name)) or node.get(name)
+        query_name, _, item_name = getattr(shape, "query_name", name).partition(".")
+        child = node.get(query_name) or node.get(name)
+        if child and item_name:
+            child = child.get(item_name, child)
         if child and (is_collection or _VALUE in child):
             parameters[name] = _value(child, shape, name)
     return parameters
@@ -115,7 +123,7 @@ def _structure(node: Fields, structure: Structure) -> Parameters:
 
 def _value(node: Fields, shape: Shape, name: str) -> Any:
     if isinstance(shape, dict):
-        return _structure(node, shape)
+        return parse_structure(node, shape)
     if isinstance(shape, ListShape):
         return [_value(item, shape.item, name) for item in _items(node, name)]
     if isinstance(shape, MapShape):
@@ -136,7 +144,7 @@ def _map(node: Fields, shape: MapShape, name: str) -> dict[str, Any]:
             raise invalid(f"An entry of {name} has no {shape.query_key}.")
         if key in entries:
             raise invalid(f"The name '{quoted(key)}' is repeated in {name}.")
-        entries[key] = _value(item.get("Value", {}), shape.value, name)
+        entries[key] = _value(item.get(shape.query_value, {}), shape.value, name)
     return entries
 
 
@@ -195,7 +203,7 @@ def error_members(error: SqsError) -> dict[str, str]:
 
 
 def render_error(error: SqsError, request_id: str) -> bytes:
-    members = (f"<{name}>{_escaped(text)}</{name}>" for name, text in error_members(error).items())
+    members = (f"<{name}>{xml_text(text)}</{name}>" for name, text in error_members(error).items())
     return (
         f"{_DECLARATION}<ErrorResponse {_NAMESPACE}><Error>{''.join(members)}<Detail/>"
         f"</Error><RequestId>{request_id}</RequestId></ErrorResponse>"
@@ -220,14 +228,14 @@ def _elements(name: str, value: Any, operation: str) -> Iterator[str]:
     elif not isinstance(value, str):
         yield f"<{name}>{str(value).lower()}</{name}>"
     elif len(value) <= STEP_BYTES:
-        yield f"<{name}>{_escaped(value)}</{name}>"
+        yield f"<{name}>{xml_text(value)}</{name}>"
     else:
         yield f"<{name}>"
-        yield from map(_escaped, slices(value))
+        yield from map(xml_text, slices(value))
         yield f"</{name}>"
 
 
-def _escaped(text: str) -> str:
+def xml_text(text: str) -> str:
     # An XML parser would turn a literal carriage return into a line feed.
     text = text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
     return text.replace('"', "&quot;").replace("\r", "&#xD;")

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.api.auth.permissions import ANONYMOUS
+from node.api.exchanges.sns import group_dedup_id
 from node.api.topics.publishing import Published
 from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs import message_attributes
@@ -95,7 +96,7 @@ class MessageSender(QueueOperations):
         message, result = parse_message(entry)
         delay_s = integer(entry, "DelaySeconds", 0, DELAY_S_MAX, queue.delay_s)
         if not message.trace_header and call.request.trace_header:
-            message.trace_header = _propagated(call.request.trace_header)
+            message.trace_header = propagated(call.request.trace_header)
         if call.context.principal is not ANONYMOUS:
             message.sender = call.context.principal.name
         now_ms = self._api.time.date_ms()
@@ -185,7 +186,7 @@ def parse_message(entry: Parameters) -> tuple[SqsMessage, Parameters]:
     return message, result
 
 
-def _propagated(trace_header: str) -> str:
+def propagated(trace_header: str) -> str:
     """Returns the X-Ray header of a request if a message can carry it."""
     is_short = len(trace_header) <= message_attributes.TRACE_HEADER_LENGTH_MAX
     return trace_header if is_short and not NOT_TEXT.search(trace_header) else ""
@@ -198,9 +199,7 @@ def _too_long(queue: SqsQueue) -> str:
 def fifo_dedup_id(message: SqsMessage, queue: SqsQueue) -> str:
     if not queue.deduplicates_per_group:
         return message.deduplication_id
-    # Together the two ids can exceed the broker's limit. No id of a sender contains a space.
-    scoped = f"{message.group_id} {message.deduplication_id}"
-    return "group " + hashlib.blake2b(scoped.encode(), digest_size=20).hexdigest()
+    return group_dedup_id(message.group_id.encode(), message.deduplication_id)
 
 
 def _fifo_message_id(queue: SqsQueue, group: bytes, dedup_id: str, at_ms: int) -> bytes:

@@ -16,7 +16,8 @@ Structure: TypeAlias = dict[str, Shape]
 
 @dataclass(frozen=True, slots=True)
 class ListShape:
-    """Describes a list, whose items the Query protocol calls `query_name.1` and so on."""
+    """Describes a list, whose items the Query protocol calls `query_name.1` and so on. That
+    name may contain a dot."""
 
     query_name: str
     item: Shape = str
@@ -29,6 +30,7 @@ class MapShape:
     query_name: str
     value: Shape = str
     query_key: str = "Name"
+    query_value: str = "Value"
 
 
 _QUEUE: Structure = {"QueueUrl": str}

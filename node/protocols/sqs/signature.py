@@ -27,6 +27,7 @@ EXPIRES_S_MAX = 7 * 86_400
 _INLINE_BYTES_MAX = 256 << 10
 # KEY/DAY/REGION/SERVICE/aws4_request. Everything after the key id is the credential scope.
 _CREDENTIAL = re.compile(r"([^/]*)/(([0-9]{8})/[!-.0-~]{0,64}/([^/]{1,64})/aws4_request)")
+_SERVICES = ("sqs", "sns", "sts")
 _TIME = re.compile(r"[0-9]{8}T[0-9]{6}Z")
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
@@ -164,8 +165,8 @@ def _check_scope(fields: _SignatureFields) -> tuple[str, str]:
     if not _TIME.fullmatch(fields.time):
         raise _incomplete("X-Amz-Date is required, in the form 20240131T235959Z")
     key_id, scope, day, service = match.groups()
-    if service != "sqs" or day != fields.time[:8]:
-        text = "the credential must be scoped to the service sqs and to the day of X-Amz-Date"
+    if service not in _SERVICES or day != fields.time[:8]:
+        text = "the credential must be scoped to sqs, sns or sts, and to the day of X-Amz-Date"
         raise SignatureRefused("SignatureDoesNotMatch", text)
     return key_id, scope
 

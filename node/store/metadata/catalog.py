@@ -91,6 +91,7 @@ class TopicCatalog(MirrorTables, Catalog):
         o.ChangeQueue: apply_objects.change_queue,
         o.ImportObjects: apply_objects.import_objects,
         x.PutExchange: apply_routing.put_exchange,
+        x.SetExchangeArguments: apply_routing.set_exchange_arguments,
         x.DropExchange: apply_routing.drop_exchange,
         x.AddBindings: defining(apply_routing.add_bindings),
         x.DropBindings: apply_routing.drop_bindings,

@@ -146,8 +146,12 @@ def _find_binding(tables: RoutingTables, *key: str) -> StoredBinding | None:
     return tables.binding_by_identity.get(identity)
 
 
+def _is_binding_definition(row: StoredBinding) -> bool:
+    return not row.queue_key or bool(row.sns_attributes)
+
+
 def _binding_parents(tables: RoutingTables, row: StoredBinding) -> list[object]:
-    return [tables.subscription_by_id(row.subscription_id)] if row.queue_key else []
+    return [] if _is_binding_definition(row) else [tables.subscription_by_id(row.subscription_id)]
 
 
 def _binding_references(tables: RoutingTables, row: StoredBinding) -> list[object]:
@@ -172,7 +176,7 @@ BINDING = RowKind(
     table="bindings",
     key_fields=("namespace", *_BINDING_ENDS, "routing_key", "arguments"),
     find=_find_binding,
-    is_definition=lambda row: not row.queue_key,
+    is_definition=_is_binding_definition,
     is_selected=EXCHANGE.is_selected,
     parents=_binding_parents,
     references=_binding_references,

@@ -52,7 +52,10 @@ async def publish(call: ManagementCall) -> JsonReply:
     with closing(await call.api.routing.open_publisher(context)) as publisher:
         with rabbitmq_texts("exchange", envelope.exchange, call.namespace):
             route = await publisher.resolve(
-                envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
+                envelope.exchange,
+                envelope.routing_keys,
+                envelope.headers,
+                lambda: envelope.record(payload),
             )
         messages = [RoutedMessage(route, data)]
         call.api.routing.check_limits(messages, context)

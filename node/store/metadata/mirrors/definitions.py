@@ -104,7 +104,7 @@ def _topics_of_group(row: StoredObject) -> list[str]:
 
 def _is_own_binding(tables: MirrorTables, mirror: StoredMirror, row: StoredBinding) -> bool:
     """Returns whether the binding was made in this cluster, or leads to a queue that was."""
-    if not row.queue_key:
+    if kinds.is_definition(row):
         return tables.origin(mirror, row) in (None, Origin.LOCAL)
     topic = tables.topic_of_subscription(row.subscription_id)
     return topic is None or not topic.mirror
@@ -131,6 +131,8 @@ def conflicts(local: Any, source: object) -> bool:
     match source:
         case StoredExchange():
             return bool(source.difference(local))
+        case StoredBinding():
+            return bool(source.sns_attributes != local.sns_attributes)
         case StoredQuota():
             return bool(replace(source, number=local.number) != local)
         case StoredObject() if source.kind != GROUP_KIND:

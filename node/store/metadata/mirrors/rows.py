@@ -263,6 +263,8 @@ class _RowCopier:
             topic = tables.topic_of_subscription(old.subscription_id)
             if topic is not None and topic.mirror == self._mirror:
                 tables.drop(old)  # The source has replaced the queue.
+        elif old is not None and old.sns_attributes != row.sns_attributes:
+            tables.drop(old)
         require(import_topology(tables, ImportTopology(exchanges=(), bindings=(row,))))
 
     def _put_producer(self, source: NamedProducer) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from cluster.controller.commands import CatalogReason, CatalogReply
+from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.refusals import over_limit, refusal, stale
 from node.store.metadata.routing import commands as r
@@ -24,6 +24,7 @@ from node.store.metadata.routing.model import (
     EXCHANGES_MAX,
     RESERVED_PREFIX,
     ROUTING_NAME_BYTES_MAX,
+    SNS_ATTRIBUTES_BYTES_MAX,
     RoutingCounters,
     StoredBinding,
     StoredExchange,
@@ -42,8 +43,23 @@ def put_exchange(tables: RoutingTables, command: r.PutExchange) -> CatalogReply:
         return _add(tables, [new], [])
     if old.difference(new):
         return stale(f"exchange {new.name} has other settings")
-    if (changed := old.declared_again(new)) != old:
-        tables.put(changed)
+    return _change_exchange(tables, old, old.declared_again(new))
+
+
+def set_exchange_arguments(tables: RoutingTables, command: r.SetExchangeArguments) -> CatalogReply:
+    old = tables.exchanges.get(command.number)
+    if old is None or old.arguments_json != command.replaced_json:
+        return stale("the exchange has changed")
+    return _change_exchange(tables, old, replace(old, arguments_json=command.arguments_json))
+
+
+def _change_exchange(
+    tables: RoutingTables, old: StoredExchange, new: StoredExchange
+) -> CatalogReply:
+    if refused := _refuse_growth(tables, 0, (), new.extra_bytes - old.extra_bytes):
+        return refused
+    if new != old:
+        tables.put(new)
     return r.TopologyChanged(count=0)
 
 
@@ -63,7 +79,26 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
         has_exchanges = _has_exchanges(tables, row, added=())
         if not (has_exchanges and _has_queue(tables, row, command.queue_objects)):
             return stale(f"{row.source} or {row.destination} was deleted")
+    if command.replaced and (refused := _drop_replaced(tables, command)):
+        return refused
     return _add(tables, [], _missing(tables, command.bindings))
+
+
+def _drop_replaced(tables: RoutingTables, command: r.AddBindings) -> CatalogRefused | None:
+    """Drops nothing unless the command's bindings can be added afterwards."""
+    if not all(number in tables.bindings for number in command.replaced):
+        return stale("a binding has changed")
+    rows = [tables.bindings[number] for number in dict.fromkeys(command.replaced)]
+    if command.bindings:
+        sources = (tables.exchange(row.namespace, row.source) for row in rows)
+        if any(source is not None and source.is_auto_delete for source in sources):
+            return _INVALID
+        freed_bytes = sum(row.size_bytes for row in rows)
+        if refused := _refuse_growth(tables, 0, command.bindings, -freed_bytes):
+            return refused
+    for row in rows:
+        tables.drop(row)
+    return None
 
 
 def drop_bindings(tables: RoutingTables, command: r.DropBindings) -> CatalogReply:
@@ -95,11 +130,11 @@ def import_topology(tables: RoutingTables, command: r.ImportTopology) -> Catalog
 
 
 def full_routing_limit(
-    tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding]
+    tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding], more_bytes: int = 0
 ) -> tuple[str, int] | None:
     """Returns the name and value of the limit that adding `bindings` and a number of `exchanges`
     would exceed, if any."""
-    size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
+    size = tables.binding_bytes + more_bytes + sum(row.size_bytes for row in bindings)
     limits = (
         ("exchanges", EXCHANGES_MAX, len(tables.exchanges) + exchanges),
         ("bindings", BINDINGS_MAX, len(tables.bindings) + len(bindings)),
@@ -120,14 +155,23 @@ def _most_per_end(tables: RoutingTables, bindings: Collection[StoredBinding]) ->
     return max(totals, default=0)
 
 
+def _refuse_growth(
+    tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding], more_bytes: int
+) -> CatalogRefused | None:
+    if (exceeded := full_routing_limit(tables, exchanges, bindings, more_bytes)) is None:
+        return None
+    name, limit = exceeded
+    return over_limit(f"the cluster can have at most {limit} {name.replace('_', ' ')}")
+
+
 def _add(
     tables: RoutingTables,
     exchanges: Collection[StoredExchange],
     bindings: Collection[StoredBinding],
 ) -> CatalogReply:
-    if (exceeded := full_routing_limit(tables, len(exchanges), bindings)) is not None:
-        name, limit = exceeded
-        return over_limit(f"the cluster can have at most {limit} {name.replace('_', ' ')}")
+    extra_bytes = sum(row.extra_bytes for row in exchanges)
+    if refused := _refuse_growth(tables, len(exchanges), bindings, extra_bytes):
+        return refused
     for exchange in exchanges:
         number = tables.take_number("next_exchange", of=RoutingCounters)
         tables.put(replace(exchange, number=number))
@@ -153,7 +197,7 @@ def _has_exchanges(
 
 def _has_queue(tables: RoutingTables, row: StoredBinding, objects: Collection[int]) -> bool:
     """Returns whether the binding's key still names the queue that its proposer meant."""
-    if not row.queue_key:
+    if not row.queue_key or row.sns_attributes:
         return True
     stored = tables.objects.get((QUEUE_KIND, row.queue_key))
     if stored is not None:
@@ -185,6 +229,7 @@ def _is_valid_binding(row: StoredBinding) -> bool:
         and DEFAULT_EXCHANGE not in (row.source, row.destination)
         and _fits(row.routing_key)
         and len(row.arguments) <= ARGUMENT_BYTES_MAX
+        and len(row.sns_attributes) <= SNS_ATTRIBUTES_BYTES_MAX
     )
 
 

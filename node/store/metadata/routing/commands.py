@@ -13,6 +13,14 @@ class PutExchange(CatalogCommand):
     exchange: StoredExchange
 
 
+class SetExchangeArguments(CatalogCommand):
+    """Changes the recorded arguments of an exchange, provided that they are `replaced_json`."""
+
+    number: int
+    replaced_json: str
+    arguments_json: str
+
+
 class DropExchange(CatalogCommand):
     """Deletes an exchange with the bindings from it and to it."""
 
@@ -24,11 +32,13 @@ class AddBindings(CatalogCommand):
     """Adds all bindings that are missing, or none.
 
     `queue_objects` has the numbers of the objects of those queues that have no subscription. It
-    keeps a late command from binding a later queue of the same name.
+    keeps a late command from binding a later queue of the same name. The bindings with the
+    numbers in `replaced` must exist, and are dropped first.
     """
 
     bindings: tuple[StoredBinding, ...]
     queue_objects: tuple[int, ...] = ()
+    replaced: tuple[int, ...] = ()
 
 
 class DropBindings(CatalogCommand):

@@ -13,6 +13,8 @@ ALL_BINDINGS_BYTES_MAX = 64 << 20
 BINDINGS_PER_COMMAND_MAX = 200
 ROUTING_NAME_BYTES_MAX = 255  # of an exchange's name and of a routing key
 ARGUMENT_BYTES_MAX = 4_096
+SNS_TOPIC_BYTES_MAX = 64 << 10  # of the arguments of an exchange that has SNS's attributes
+SNS_ATTRIBUTES_BYTES_MAX = 288 << 10  # of a subscription, whose filter policy may have 256 KiB
 
 DEFAULT_EXCHANGE = ""
 RESERVED_PREFIX = "amq."
@@ -73,6 +75,11 @@ class StoredExchange:
     hash_property: str = ""
     arguments_json: str = ""  # as in ExchangeConfig; empty if they are not recorded
 
+    @property
+    def extra_bytes(self) -> int:
+        """Returns how much the arguments of an SNS topic count towards ALL_BINDINGS_BYTES_MAX."""
+        return max(0, len(self.arguments_json.encode()) - ARGUMENT_BYTES_MAX)
+
     def declared_again(self, other: StoredExchange) -> StoredExchange:
         """Returns this exchange after an equivalent declaration."""
         arguments_json = self.arguments_json
@@ -101,6 +108,9 @@ class StoredBinding:
     """Binds the exchange `source` to a queue or, if `queue_key` is empty, to an exchange.
 
     `destination` is the name that clients use. A queue in a node's memory has no subscription.
+
+    A binding with `sns_attributes` belongs to an SNS subscription. It leads to whichever queue has
+    the key, so it has no `subscription_id` either, and it stays when that queue is deleted.
     """
 
     number: int = 0
@@ -111,6 +121,7 @@ class StoredBinding:
     subscription_id: str = ""
     routing_key: str = ""
     arguments: bytes = b""  # node.v1.BindingArguments
+    sns_attributes: bytes = b""  # further BindingArguments, which are no part of its identity
 
     @property
     def identity(self) -> BindingIdentity:
@@ -121,4 +132,5 @@ class StoredBinding:
     def size_bytes(self) -> int:
         """Returns how much the binding counts towards ALL_BINDINGS_BYTES_MAX."""
         texts = self.source + self.destination + self.routing_key
-        return len(texts.encode()) + len(self.arguments) + _WORD_BYTES * self.routing_key.count(".")
+        arguments_bytes = len(self.arguments) + len(self.sns_attributes)
+        return len(texts.encode()) + arguments_bytes + _WORD_BYTES * self.routing_key.count(".")

@@ -6,7 +6,7 @@ stored in the object of its queue, and `filters` indexes them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
 from cluster import features
@@ -72,8 +72,12 @@ class RoutingTables(SecurityTables):
         # keeps it up to date until the exchange has no bindings left.
         self.binding_indexes: dict[tuple[str, str], BindingIndex] = {}
         bindings.follow(self._binding_changed)
+        exchanges.follow(self._exchange_changed)
         self.route_index: RouteIndex | None = None  # set by api/auth/forwards.py on first use
         self.filters = FilterIndex(self.pages)
+
+    def _exchange_changed(self, old: StoredExchange | None, new: StoredExchange | None) -> None:
+        self.binding_bytes += (new.extra_bytes if new else 0) - (old.extra_bytes if old else 0)
 
     def _binding_changed(self, old: StoredBinding | None, new: StoredBinding | None) -> None:
         row = old or new
@@ -103,6 +107,10 @@ class RoutingTables(SecurityTables):
 
     def bindings_to_queue(self, key: str) -> Mapping[int, StoredBinding]:
         return self._by_destination.get(key, _NONE)
+
+    def bindings_dropped_with(self, key: str) -> Iterator[StoredBinding]:
+        """Yields the bindings to a queue that do not outlive it."""
+        return (row for row in self.bindings_to_queue(key).values() if not row.sns_attributes)
 
     def bindings_to(self, row: Subscription) -> Mapping[int, StoredBinding]:
         return self._by_subscription.get(row.subscription_id, _NONE)
@@ -160,7 +168,7 @@ class RoutingTables(SecurityTables):
             case Subscription():
                 return self.bindings_to(row).values()
             case StoredObject() if row.kind == QUEUE_KIND:
-                return self.bindings_to_queue(row.name).values()
+                return self.bindings_dropped_with(row.name)
             case StoredExchange():
                 name = row.namespace, row.name
                 return {**self.bindings_from(*name), **self.bindings_to_exchange(*name)}.values()

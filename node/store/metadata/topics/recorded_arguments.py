@@ -19,11 +19,11 @@ ARGUMENTS_BYTES_MAX = 4_096
 _ADDED_SETTINGS = ("dead_letter_strategy", "ack_timeout_ms")
 
 
-def check_arguments(text: str) -> None:
+def check_arguments(text: str, bytes_max: int = ARGUMENTS_BYTES_MAX) -> None:
     """Raises RequestRefused BAD_CONFIG unless the text is a JSON object that fits."""
     field = "config.arguments_json"
-    if len(text.encode()) > ARGUMENTS_BYTES_MAX:
-        raise bad_config(field, f"is longer than {ARGUMENTS_BYTES_MAX} bytes")
+    if len(text.encode()) > bytes_max:
+        raise bad_config(field, f"is longer than {bytes_max} bytes")
     try:
         is_object = isinstance(json.loads(text), dict)
     except (ValueError, RecursionError):

@@ -1,0 +1,277 @@
+"""Builds the record that a subscribed queue gets for a published one.
+
+A copy's *form* follows from the subscription, the topic and the queue's own SQS attributes. Queues
+with equal forms get the same record, so that its body is stored only once where that is possible.
+
+node/protocols/sqs/messages.py describes the `protocol_data` of SQS, and its *details*.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import re
+import secrets
+import struct
+import uuid
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, lru_cache
+from typing import Any, NamedTuple
+
+from node.base.filters.sns_policy import FilteredMessage
+from node.base.records.headers import remove_headers
+from node.messaging.queues.replicated.directory import NamedQueue
+from node.messaging.routing.sns.model import FIFO_SUFFIX, as_topic, json_object, texts_in
+from node.store.metadata.routing.model import StoredExchange
+from quorumq.v1 import records_pb2 as pb
+
+DEDUPLICATION_PERIOD_MS = 300_000
+
+_QUEUE_BYTES_MAX = 1 << 20  # SQS's default for MaximumMessageSize
+_SQS_FORMAT = b"\x01\x01"
+_ID_BYTES = 16
+_DETAILS_AT = len(_SQS_FORMAT) + _ID_BYTES
+_DETAILS_BYTES_MAX = 768 << 10
+_TENANT_HEADER = "AWS.MessageGroupId"
+_BROKER_PREFIXES = ("quorumq-", "x-quorumq-")
+_NUMBER_FORMATS = {
+    pb.HEADER_TYPE_INT64: ">q",
+    pb.HEADER_TYPE_TIMESTAMP_MS: ">q",
+    pb.HEADER_TYPE_DOUBLE: ">d",
+}
+_SETTING = re.compile(r"[0-9]{1,7}")
+_EPOCH = datetime.fromtimestamp(0, UTC)
+# Parsers require these members, so they have placeholders. No name under .invalid ever resolves.
+_UNSIGNED = {
+    "SignatureVersion": "1",
+    "Signature": "unsigned",
+    "SigningCertURL": "https://sns.invalid/unsigned.pem",
+}
+_UNSUBSCRIBE_URL = "https://sns.invalid/?Action=Unsubscribe"
+
+# Each name has a data type, and a value that is bytes only if it is binary.
+_Attributes = dict[str, tuple[str, str | bytes]]
+
+
+class SnsOptions(NamedTuple):
+    arn_prefix: str  # of topics
+    wall_ms: Callable[[], int]
+
+
+class CopyForm(NamedTuple):
+    topic: str
+    is_raw: bool
+    is_fifo_queue: bool
+    delay_ms: int
+    bytes_max: int
+    deduplicates_content: bool
+    deduplicates_per_group: bool
+
+
+def arn_prefix(region: str, account: str) -> str:
+    return f"arn:aws:sns:{region}:{account}:"
+
+
+def form_of(exchange: StoredExchange, queue: NamedQueue, *, is_raw: bool) -> CopyForm:
+    topic = as_topic(exchange)
+    settings = _sqs_attributes(queue.attributes.get("sqs", b""))
+    is_fifo_queue = queue.name.endswith(FIFO_SUFFIX) and queue.subscription_config.ordered_by_key
+    # A message is a duplicate if either the topic or the queue takes it for one.
+    scopes_per_group = [topic.deduplicates_per_group] if topic.is_fifo else []
+    if is_fifo_queue:
+        scopes_per_group.append(settings.get("DeduplicationScope") == "messageGroup")
+    by_content = topic.deduplicates_content or settings.get("ContentBasedDeduplication") == "true"
+    return CopyForm(
+        topic=topic.name,
+        is_raw=is_raw,
+        is_fifo_queue=is_fifo_queue,
+        delay_ms=1000 * _integer(settings.get("DelaySeconds", ""), 0),
+        bytes_max=_integer(settings.get("MaximumMessageSize", ""), _QUEUE_BYTES_MAX),
+        deduplicates_content=by_content and bool(scopes_per_group),
+        deduplicates_per_group=bool(scopes_per_group) and all(scopes_per_group),
+    )
+
+
+@lru_cache(maxsize=256)
+def _sqs_attributes(stored: bytes) -> dict[str, str]:
+    return texts_in(json_object(stored), "attributes")
+
+
+def _integer(text: str, default: int) -> int:
+    return int(text) if _SETTING.fullmatch(text) else default
+
+
+def group_dedup_id(group: bytes, deduplication_id: str) -> str:
+    """Returns the `dedup_id` of a message that is compared only with those of its group."""
+    # Together the two ids can exceed the broker's limit. No id of an SQS sender contains a space.
+    scoped = group + b" " + deduplication_id.encode()
+    return "group " + hashlib.blake2b(scoped, digest_size=20).hexdigest()
+
+
+def filtered_message(record: pb.Record) -> FilteredMessage:
+    return FilteredMessage(_attributes_of(record, _details_of(record)), record.value)
+
+
+class Notification:
+    """Parses a published record once, for all its forms."""
+
+    def __init__(self, data: bytes, options: SnsOptions) -> None:
+        self._data = data
+        self._options = options
+        self._record = pb.Record.FromString(data)
+        self._value = self._record.value
+        self._now_ms = options.wall_ms()
+        self._envelopes: dict[str, tuple[bytes, int]] = {}  # by topic
+
+    def copy(self, form: CopyForm, *, deduplicates: bool) -> tuple[bytes, bool] | None:
+        """Returns the serialized record and whether it has a `dedup_id`, or None if it exceeds the
+        queue's MaximumMessageSize."""
+        if len(self._value) > form.bytes_max:
+            return None
+        data, size = (self._data, self._raw_size) if form.is_raw else self._enveloped(form.topic)
+        if size > form.bytes_max:
+            return None
+        added = pb.Record(dedup_id=self._dedup_id(form) if deduplicates else "")
+        if form.delay_ms and self._record.WhichOneof("due") is None:
+            added.delay_ms = form.delay_ms
+        if added.dedup_id == self._record.dedup_id and not added.delay_ms:
+            return data, bool(added.dedup_id)
+        # Serialized messages merge by concatenation, but a batch may name each field only once.
+        record = pb.Record.FromString(data)
+        record.MergeFrom(added)
+        return record.SerializeToString(), bool(record.dedup_id)
+
+    def _dedup_id(self, form: CopyForm) -> str:
+        record = self._record
+        if not (form.is_fifo_queue or form.topic.endswith(FIFO_SUFFIX)):
+            return record.dedup_id
+        dedup_id = record.dedup_id or (self._content_id if form.deduplicates_content else "")
+        if dedup_id and form.deduplicates_per_group:
+            dedup_id = group_dedup_id(record.key, dedup_id)
+        if not dedup_id or form.is_fifo_queue:
+            return dedup_id
+        # A standard queue remembers ids without a time limit, so they must not recur.
+        scoped = f"{form.topic} {self._now_ms // DEDUPLICATION_PERIOD_MS} {dedup_id}"
+        return "period " + hashlib.blake2b(scoped.encode(), digest_size=20).hexdigest()
+
+    @cached_property
+    def _content_id(self) -> str:
+        return hashlib.sha256(self._value).hexdigest()
+
+    @cached_property
+    def _details(self) -> dict[str, Any]:
+        return _details_of(self._record)
+
+    @cached_property
+    def _attributes(self) -> _Attributes:
+        return _attributes_of(self._record, self._details)
+
+    @cached_property
+    def _raw_size(self) -> int:
+        size = len(self._value)
+        for name, (data_type, value) in self._attributes.items():
+            text = name + data_type + (value if isinstance(value, str) else "")
+            size += len(text.encode(errors="replace")) + (
+                0 if isinstance(value, str) else len(value)
+            )
+        return size
+
+    def _enveloped(self, topic: str) -> tuple[bytes, int]:
+        """Returns the record with the JSON envelope as its body, and the size of that."""
+        if topic not in self._envelopes:
+            record = pb.Record.FromString(self._data)
+            has_id = record.protocol_data.startswith(_SQS_FORMAT)
+            message_id = record.protocol_data[len(_SQS_FORMAT) : _DETAILS_AT] if has_id else b""
+            if len(message_id) < _ID_BYTES:
+                message_id = secrets.token_bytes(_ID_BYTES)
+            record.value = body = _encoded(self._envelope(topic, message_id))
+            remove_headers(record, _is_attribute)
+            details = {name: self._details[name] for name in "sdx" if name in self._details}
+            record.protocol_data = (
+                _SQS_FORMAT + message_id + (_encoded(details) if details else b"")
+            )
+            self._envelopes[topic] = record.SerializeToString(), len(body)
+        return self._envelopes[topic]
+
+    def _envelope(self, topic: str, message_id: bytes) -> dict[str, Any]:
+        given = texts_in(self._details, "n")
+        attributes = self._attributes
+        text = _text_or_bytes(self._value)
+        if isinstance(text, bytes):  # SQS marks such a body in the same way.
+            attributes = attributes | {"quorumq-body-encoding": ("String", "base64")}
+        sent_at = _EPOCH + timedelta(milliseconds=self._now_ms)
+        members = {
+            "Type": "Notification",
+            "MessageId": str(uuid.UUID(bytes=message_id, version=4)),
+            "SequenceNumber": given.get("SequenceNumber"),
+            "TopicArn": self._options.arn_prefix + topic,
+            "Subject": given.get("Subject"),
+            "Message": _as_text(text),
+            "Timestamp": sent_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            **({} if topic.endswith(FIFO_SUFFIX) else _UNSIGNED),
+            "UnsubscribeURL": _UNSUBSCRIBE_URL,
+            "MessageAttributes": {
+                name: {"Type": data_type, "Value": _as_text(value)}
+                for name, (data_type, value) in attributes.items()
+            }
+            or None,
+        }
+        return {name: value for name, value in members.items() if value is not None}
+
+
+def _encoded(document: dict[str, Any]) -> bytes:
+    """Returns JSON that SQS can deliver as text, which excludes two more characters."""
+    text = json.dumps(document, ensure_ascii=False, separators=(",", ":"))
+    return text.replace("\ufffe", "\\ufffe").replace("\uffff", "\\uffff").encode(errors="replace")
+
+
+def _as_text(value: str | bytes) -> str:
+    return value if isinstance(value, str) else base64.b64encode(value).decode()
+
+
+def _text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def _is_attribute(header_name: str) -> bool:
+    return header_name != _TENANT_HEADER and not header_name.startswith(_BROKER_PREFIXES)
+
+
+def _details_of(record: pb.Record) -> dict[str, Any]:
+    data = record.protocol_data
+    has_details = data.startswith(_SQS_FORMAT) and _DETAILS_AT < len(data) <= _DETAILS_BYTES_MAX
+    return json_object(data[_DETAILS_AT:]) if has_details else {}
+
+
+def _attributes_of(record: pb.Record, details: dict[str, Any]) -> _Attributes:
+    """Returns the message attributes of a record from any protocol."""
+    types = texts_in(details, "t")
+    attributes: _Attributes = {}
+    for header in record.headers:
+        if header.value and _is_attribute(header.name):
+            data_type, value = _attribute_of(header)
+            attributes.setdefault(header.name, (types.get(header.name, data_type), value))
+    others = details["a"] if isinstance(details.get("a"), dict) else {}
+    for name in others:
+        given = texts_in(others, name)
+        try:
+            value = given.get("StringValue") or base64.b64decode(given["BinaryValue"])
+            attributes[name] = given["DataType"], value
+        except (KeyError, ValueError):
+            continue
+    return attributes
+
+
+def _attribute_of(header: pb.Header) -> tuple[str, str | bytes]:
+    value = header.value
+    if header.type in _NUMBER_FORMATS and len(value) == 8:
+        return "Number", repr(struct.unpack(_NUMBER_FORMATS[header.type], value)[0])
+    if header.type == pb.HEADER_TYPE_BOOL:
+        return "String", "true" if any(value) else "false"
+    text = value if header.type == pb.HEADER_TYPE_BYTES else _text_or_bytes(value)
+    return "String" if isinstance(text, str) else "Binary", text
