@@ -156,13 +156,18 @@ class KafkaConnection(PipelinedConnection):
                     self._window.adjust(self._unanswered_bytes(), path=tuple)
         return False
 
+    def end_wait(self) -> None:
+        """Makes a running fetch answer with the records that there are now."""
+        if self._fetch is not None:
+            self._fetch.stop_waiting()
+
     def _end_wait_if_urgent(self) -> None:
         """Ends the wait of a running fetch if an urgent request is next."""
         if self._fetch is None or (head := self._frames.head()) is None:
             return
         _, api_key = head
         if (route := self._routes.get(api_key)) is not None and route.is_urgent:
-            self._fetch.stop_waiting()
+            self.end_wait()
 
     async def _log_in_without_sasl(self, exchange: Exchange, route: KafkaRoute) -> None:
         """Closes the connection if that fails, because Kafka has no error for a missing login."""

@@ -136,7 +136,6 @@ class KafkaFetch(KafkaModule):
         self._filling = asyncio.Semaphore(FILLING_MAX)
         # Responses that need reads from other nodes must not delay those that are local.
         self._relaying = asyncio.Semaphore(FILLING_MAX)
-        self._waiting: dict[asyncio.Event, None] = {}
         # A connection is identified by its `closed` future.
         self._quiet = WeakKeyDictionary[asyncio.Future[None], QuietPartitions]()
         self._is_draining = False
@@ -148,8 +147,6 @@ class KafkaFetch(KafkaModule):
 
     def start_draining(self) -> None:
         self._is_draining = True
-        for woken in self._waiting:
-            woken.set()
 
     async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
         if request.session_epoch not in (-1, 0):  # Only these two mean a full request.
@@ -267,7 +264,6 @@ class KafkaFetch(KafkaModule):
         )
         fetch.active = dict(zip(positions, partitions, strict=True))
         elsewhere = fetch.elsewhere
-        self._waiting[woken] = None
         try:
             if request.rack_id:
                 for partition in partitions:
@@ -286,8 +282,6 @@ class KafkaFetch(KafkaModule):
         except RequestRefused as refused:
             for partition in partitions:
                 partition.refused = refused
-        finally:
-            del self._waiting[woken]
         if request.rack_id:  # No change of leader moves a client away from a former replica.
             accepted = (
                 partition

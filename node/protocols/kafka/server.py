@@ -101,6 +101,9 @@ class KafkaServer(ProtocolServer):
     def start_draining(self) -> None:
         for module in self.modules:
             module.start_draining()
+        for connection in self.connections:
+            assert isinstance(connection, KafkaConnection)
+            connection.end_wait()
 
     async def stop_serving(self, *, grace_s: float) -> None:
         until = asyncio.get_running_loop().time() + grace_s
