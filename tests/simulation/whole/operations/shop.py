@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from tests.simulation.redis.harness import ErrorReply
 from tests.simulation.whole import account_rules
 from tests.simulation.whole.ledger import NEVER, now
@@ -137,7 +138,8 @@ class Shop:
         behind = [one for one in self.subscribers if self._lacks(one)]
         await asyncio.gather(*map(self.visit, behind))
         missing = Counter(value for one in behind for value in self._lacks(one))
-        for name in DEAD_LETTER_QUEUES:
+        # A dead letter that outlasts the policy of its queue goes to the queue's default target.
+        for name in (*DEAD_LETTER_QUEUES, DEAD_LETTER_QUEUE):
             missing -= Counter(await self.site.values(name))
         lost = {one: [value for value in self._lacks(one) if value in missing] for one in behind}
         return "; ".join(f"{one} lacks {values[:3]}" for one, values in lost.items() if values)
