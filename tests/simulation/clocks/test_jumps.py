@@ -6,6 +6,9 @@ import pytest
 
 from cluster import features
 from node.cli.nodes.cluster import problems_of, warnings_of
+from node.delivery.queue.leader.dispatcher import Dispatcher
+from node.partition.commands import CorrectTime
+from node.store.replica import codec
 from node.store.replica.time_corrector import TimeCorrector
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.test_queue_limits import into
@@ -217,3 +220,21 @@ async def test_a_consumer_continues_through_a_correction(cluster):
         await queue.publish(b"delayed", delay_ms=1_000)
         await asyncio.sleep(2)
     assert values == [b"held", b"delayed"]
+
+
+@with_clocks
+async def test_a_settlement_that_is_applied_with_a_correction_is_answered(cluster, *, monkeypatch):
+    queue = await declared(cluster)
+    await queue.publish(b"job")
+    delivered = await queue.get(wait_ms=1_000)
+    submit = Dispatcher._submit
+
+    def submit_and_correct(dispatcher, command, *rest):
+        submit(dispatcher, command, *rest)
+        if command.updates[0].returned:
+            correction = codec.encode(CorrectTime(command.stamp))
+            dispatcher.local.group.propose(correction, expected_term=dispatcher.term)
+
+    monkeypatch.setattr(Dispatcher, "_submit", submit_and_correct)
+    await queue.settle(delivered, retry={})
+    assert store_of(queue).clock.corrections == 1, "the settlement was repeated"

@@ -416,14 +416,19 @@ class Dispatcher:
             leader.end(refusal or NotLeader("leadership was lost"), refusal or _not_leader())
 
     def _end_if_deposed(self) -> bool:
-        """Ends the dispatcher and returns True if it may no longer act for the partition."""
+        """Ends the dispatcher and returns True if it may no longer act for the partition.
+
+        If its last command has just been applied, `_proposal_ended` answers the callers first.
+        They would otherwise repeat their settlements, and be told that the leases are lost.
+        """
         store = self.local.store
         is_deposed = (
             store.leader_term != self.term
             or self.local.group.failure is not None
             or store.clock.corrections != self._corrections  # All its timers are wrong.
         )
-        if is_deposed:
+        has_outcome = self._proposal is not None and self._proposal.done()
+        if is_deposed and not has_outcome:
             self.end()
         return is_deposed
 
