@@ -431,7 +431,7 @@ async def test_a_damaged_file_ends_all_writing_when_it_is_compacted(
 @pytest.mark.parametrize("size", [1000, 64 << 10])
 @pytest.mark.longer
 async def test_the_disk_follows_live_data(folder: Folder, size: int) -> None:
-    """House §4.15: du <= 2 x live + 128 MB after 99 % was deleted."""
+    """After 99% is deleted, disk use is at most twice the live data plus 128 MB."""
     engine = folder.create(EngineSettings())
     total = 200 * MIB
     count = total // size

@@ -1,5 +1,7 @@
-"""Nodes that are killed while records are delivered, given up and given back (invariant 7, house
-9). simulation/test_delivery_steps.py aims at each single step."""
+"""Kills nodes while records are delivered, dead-lettered and redriven (invariant 7).
+
+The simulation's test_delivery_steps.py crashes a node at each single step.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Dead letters go back to the subscription that gave them up: once, and to nobody else (house
-§4.9)."""
+"""A redrive returns each dead letter once, and only to the subscription that it came from."""
 
 from __future__ import annotations
 

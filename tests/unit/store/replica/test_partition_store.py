@@ -284,7 +284,7 @@ def test_settings_are_brought_once_and_only_if_they_say_something(node: Node) ->
 
 
 def test_log_time_goes_on_from_the_last_applied_and_by_the_leaders_own_clock(node: Node) -> None:
-    """House "Time": no wall clock moves it, and time without a leader does not count."""
+    """No wall clock moves log time, and time without a leader does not count."""
     node.write(Append(Stamp(10_000, WALL_MS), b"", 1))
     node.store.leadership_changed(term=2, is_leader=False)
     node.clock.monotonic += 5_000
