@@ -22,6 +22,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.events.model import (
     NOT_COUNTED,
+    UNDELIVERED,
     UNROUTABLE,
     EventResource,
     Scope,
@@ -199,12 +200,13 @@ def _may_see(event: StoredEvent, context: RequestContext) -> bool:
     return context.has(right)
 
 
-def _may_see_key(resource: EventResource, key: str, context: RequestContext) -> bool:
+def _may_see_key(event: StoredEvent, key: str, context: RequestContext) -> bool:
     """A routing key is part of a message, so seeing it needs the right to consume the message."""
+    resource = event.resource
     if resource.scope is Scope.MQTT:
         channel = Channel(MQTT_TOPIC_PREFIX, resource.namespace, key, False, "")
         return context.has(Permission(Action.CONSUME, channel=channel))
-    if not resource.name:  # The keys of the default exchange are names of queues.
+    if not resource.name or event.operation == UNDELIVERED:  # These keys are names of queues.
         return context.has(Permission(Action.DESCRIBE, f"{resource.namespace}/*"))
     return context.has(exchange_right(Action.CONSUME, resource.namespace, resource.name))
 
@@ -231,7 +233,7 @@ def _shown(event: StoredEvent, context: RequestContext) -> pb.Event:
         messages=None if event.messages == NOT_COUNTED else event.messages,
         detail=event.detail,
         deleted=event.deleted,
-        recent_keys=[key for key in event.recent_keys if _may_see_key(resource, key, context)],
+        recent_keys=[key for key in event.recent_keys if _may_see_key(event, key, context)],
     )
 
 

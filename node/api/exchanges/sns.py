@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.exchange_rights import exchange_right
-from node.api.access.rules import require
+from node.api.access.rules import denied, require
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
 from node.api.exchanges.topology_listing import may_see, may_see_binding
@@ -145,13 +145,16 @@ class SnsApi:
     def subscription(
         self, topic: SnsTopic, subscription_id: str, context: RequestContext
     ) -> SnsSubscription | None:
-        """Returns None unless the caller has a right on the subscription's queue."""
+        """Needs any right on the subscription's queue."""
         wanted = subscription_id.encode()
         for row in self._bindings_of(topic):
             if wanted in row.sns_attributes and model.is_subscription(row):
                 found = _subscription(topic, row)
-                if found.attributes.get("Id") == subscription_id:
-                    return found if may_see_binding(self._core, row, context) else None
+                if found.attributes.get("Id") != subscription_id:
+                    continue
+                if not may_see_binding(self._core, row, context):
+                    raise denied(f"{context.principal.name} has no right on the subscribed queue")
+                return found
         return None
 
     async def subscriptions(
@@ -200,8 +203,11 @@ class SnsApi:
             is_unchanged = [replace(one, number=0) for one in stored] == new
             if not is_done or (is_unchanged and not self._catalog.mirrors_of(row)):
                 return (), ()
-            leftovers = filter(None, (self._stored_like(one) for one in new))
-            return [*stored, *leftovers], new
+            existing = self._catalog.binding_by_identity
+            return [
+                *stored,
+                *(existing[one.identity] for one in new if one.identity in existing),
+            ], new
 
         audited = pb.BindRequest(namespace=row.namespace)
         for one in new or [row]:

@@ -17,7 +17,11 @@ from node.messaging.routing.arguments import arguments_of
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
 from node.messaging.routing.service import RoutingCore
-from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, with_stored_arguments
+from node.messaging.routing.sns.model import (
+    TOPIC_ATTRIBUTES,
+    check_attributes,
+    with_stored_arguments,
+)
 from node.messaging.routing.topology import default_exchange_refusal
 from node.store.metadata.routing.model import (
     BINDINGS_PER_COMMAND_MAX,
@@ -127,7 +131,9 @@ async def with_arguments(
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
         rows.append(with_stored_arguments(row, binding.arguments))
         count += len(binding.arguments)
-        if count > _ARGUMENTS_PER_TURN:
+        if rows[-1].sns_attributes and isinstance(request, pb.BindRequest):
+            check_attributes(rows[-1])
+        if count > _ARGUMENTS_PER_TURN or rows[-1].sns_attributes:
             count = 0
             await asyncio.sleep(0)
     return rows

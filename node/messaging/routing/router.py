@@ -130,6 +130,7 @@ class Route:
         exchanges: Iterable[str] = (),
         keys: Sequence[str] = (),
         missing_subscribers: Sequence[tuple[StoredExchange, StoredBinding]] = (),
+        is_filtered: bool = False,
     ) -> None:
         self.exchange = exchange
         self.key = keys[0] if keys else ""
@@ -138,7 +139,10 @@ class Route:
         self.destinations = destinations
         # These SNS subscriptions match, but have neither their queue nor a dead-letter queue.
         self.missing_subscribers = missing_subscribers
-        self.has_subscribers = bool(missing_subscribers) or any(one.form for one in destinations)
+        # A message that filter policies reject has subscribers too, and is not unroutable.
+        self.has_subscribers = (
+            is_filtered or bool(missing_subscribers) or any(one.form for one in destinations)
+        )
         self.parts: Mapping[CopyForm | None, Route] | None = None  # cached by sns/copies.py
         self.partition = destinations[0].partition if destinations else None
         self.is_routed = bool(destinations)
@@ -172,6 +176,10 @@ class _Message:
     missing_subscribers: list[tuple[StoredExchange, StoredBinding]] = field(default_factory=list)
     _pairs: dict[Pair, None] | None = None
     _filtered: FilteredMessage | None = None
+
+    @property
+    def is_filtered(self) -> bool:
+        return self._filtered is not None
 
     def filtered(self) -> FilteredMessage:
         """Returns the message as the filter policies of SNS see it."""
@@ -292,7 +300,14 @@ class ExchangeRouter:
         walk = self._walk_on_standby if self._catalog.is_standby else self._walk
         queues = yield from walk(first, message, seen)
         missing = message.missing_subscribers
-        route = Route(first, queues, exchanges=seen, keys=keys, missing_subscribers=missing)
+        route = Route(
+            first,
+            queues,
+            exchanges=seen,
+            keys=keys,
+            missing_subscribers=missing,
+            is_filtered=message.is_filtered,
+        )
         if version != self._catalog.version:
             return route  # The catalog has changed between two steps, so it must not be cached.
         # A reply address may never be used again.

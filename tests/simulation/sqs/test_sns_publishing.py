@@ -35,9 +35,9 @@ async def publish_natively(sns, exchange, *records):
 
 
 async def undelivered(sns):
-    """Returns the count and the queues of each event."""
+    """Returns the count and the queues of each loss."""
     await asyncio.sleep(30)
-    request = events_pb2.ListEventsRequest(operation="Undelivered")
+    request = events_pb2.ListEventsRequest(scope=events_pb2.EVENT_SCOPE_EXCHANGE, only_losses=True)
     response = await sns.sqs.api.admin.list_events(request, RequestContext())
     return [(event.messages, list(event.recent_keys)) for event in response.events]
 

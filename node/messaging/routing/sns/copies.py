@@ -213,8 +213,19 @@ class _Submission:
             self._sender.count_undelivered(self._messages[index].route.exchange, queue.name)
 
     def _report(self, index: int, storage_id: str | None, refused: RequestRefused) -> None:
-        if self._sequence.on_refusal is not None:
-            self._sequence.on_refusal(self._messages[index], storage_id, refused)
+        """Tells the sender of a refusal. It knows only the queues of its route, so that of a
+        dead-letter queue counts for the subscriptions that have it."""
+        if self._sequence.on_refusal is None:
+            return
+        message = self._messages[index]
+        queues = message.route.destinations
+        storage_ids = [storage_id]
+        if storage_id is not None and storage_id not in message.route.topic_ids:
+            storage_ids += (
+                one.topic_id for one in queues if one.redrive and one.redrive.topic_id == storage_id
+            )
+        for one_id in storage_ids:
+            self._sequence.on_refusal(message, one_id, refused)
 
     def _fail(self, index: int, failure: RequestRefused) -> None:
         if self._failures[index] is None or failure.is_temporary:

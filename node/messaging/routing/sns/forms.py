@@ -34,6 +34,7 @@ _SQS_FORMAT = b"\x01\x01"
 _ID_BYTES = 16
 _DETAILS_AT = len(_SQS_FORMAT) + _ID_BYTES
 _DETAILS_BYTES_MAX = 768 << 10
+_KEPT_DETAILS = ("s", "d", "x")  # The others describe attributes, which an envelope contains.
 _TENANT_HEADER = "AWS.MessageGroupId"
 _BROKER_PREFIXES = ("quorumq-", "x-quorumq-")
 _NUMBER_FORMATS = {
@@ -188,7 +189,11 @@ class Notification:
                 message_id = secrets.token_bytes(_ID_BYTES)
             record.value = body = _encoded(self._envelope(topic, message_id))
             remove_headers(record, _is_attribute)
-            details = {name: self._details[name] for name in "sdx" if name in self._details}
+            details = {
+                name: text
+                for name in _KEPT_DETAILS
+                if isinstance(text := self._details.get(name), str)
+            }
             record.protocol_data = (
                 _SQS_FORMAT + message_id + (_encoded(details) if details else b"")
             )

@@ -24,6 +24,7 @@ from node.base.filters.sns_policy import FilterPolicy, PolicyScope
 from node.base.rpc.errors import bad_request
 from node.messaging.routing.arguments import SNS_ROLE, arguments_of, stored_arguments
 from node.store.metadata.routing.model import (
+    PREDECLARED,
     ROUTING_NAME_BYTES_MAX,
     ExchangeKind,
     StoredBinding,
@@ -131,7 +132,8 @@ def topic_of(exchange: StoredExchange | None) -> SnsTopic | None:
 
 
 def _can_have_subscriptions(exchange: StoredExchange) -> bool:
-    return exchange.kind is ExchangeKind.FANOUT and not exchange.is_auto_delete
+    is_declared = exchange.name not in PREDECLARED
+    return is_declared and exchange.kind is ExchangeKind.FANOUT and not exchange.is_auto_delete
 
 
 # --- subscriptions -------------------------------------------------------------------------------
@@ -230,15 +232,21 @@ def with_stored_arguments(binding: StoredBinding, arguments: Iterable[Header]) -
 
 
 def check_subscription(source: StoredExchange, binding: StoredBinding) -> None:
-    """Raises RequestRefused BAD_REQUEST unless a binding with `sns_attributes` is valid."""
+    """Raises RequestRefused BAD_REQUEST unless a binding with `sns_attributes` has a valid shape."""
     if not (_can_have_subscriptions(source) and binding.queue_key) or binding.routing_key:
-        text = "needs a fanout exchange that is not auto-delete, a queue, and no routing key"
+        text = (
+            "needs a declared fanout exchange that is not auto-delete, a queue, and no routing key"
+        )
         raise bad_request("arguments", f"{SNS_ROLE} {text}")
     if not is_subscription(binding):
         roles = [header.value for header in arguments_of(binding.arguments)]
         if len(roles) != 1 or not roles[0].startswith(_REDRIVE_PREFIX.encode()):
             text = f"must be the string subscription, and all others begin with {_ATTRIBUTE_PREFIX}"
             raise bad_request("arguments", f"{SNS_ROLE} {text}")
+
+
+def check_attributes(binding: StoredBinding) -> None:
+    """Raises RequestRefused BAD_REQUEST. A large filter policy takes many milliseconds."""
     attributes = attributes_of(binding)
     if not SUBSCRIPTION_ID.fullmatch(attributes.get("Id", "")):
         raise bad_request("arguments", f"{_ATTRIBUTE_PREFIX}Id must be a UUID in lower case")

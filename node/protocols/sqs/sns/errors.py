@@ -14,6 +14,7 @@ _STATUSES = {
     "InvalidAction": 400,
     "InvalidBatchEntryId": 400,
     "InvalidParameter": 400,
+    "InvalidState": 400,
     "NotFound": 404,
     "ParameterValueInvalid": 400,
     "ResourceNotFound": 404,
@@ -31,6 +32,7 @@ _CODE_OF_SQS = {
     "InvalidAttributeValue": "InvalidParameter",
     "InvalidParameterValue": "InvalidParameter",
     "RequestThrottled": "Throttling",
+    "UnsupportedOperation": "InvalidState",
 }
 _LIMIT_CODES = {"CreateTopic": "TopicLimitExceeded", "Subscribe": "SubscriptionLimitExceeded"}
 

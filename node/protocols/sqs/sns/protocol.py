@@ -49,6 +49,7 @@ class SnsProtocol:
     def __init__(self, queues: QueueResolver, region: str) -> None:
         self._work = queues.api.work
         self._account = queues.account
+        self._callers = queues.api.callers
         resolver = TopicResolver(queues, region)
         topics = Topics(resolver)
         subscriptions = Subscriptions(resolver)
@@ -95,6 +96,7 @@ class SnsProtocol:
         return response
 
     async def _get_caller_identity(self, call: SqsCall) -> Parameters:
+        await self._callers.authenticate("GetCallerIdentity", call.context)
         account = self._account
         principal = call.context.principal
         if principal is ANONYMOUS:
