@@ -57,7 +57,7 @@ async def test_topics_and_subscriptions_survive_a_restart(sns):
     node = sns.cluster.nodes[1]
     await node.crash()
     node.start()
-    await sns.cluster.settled()
+    await asyncio.sleep(10)
     sns = sns.on(1)
     assert await described(sns) == before
     await assert_delivers(sns)

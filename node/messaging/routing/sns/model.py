@@ -232,7 +232,7 @@ def with_stored_arguments(binding: StoredBinding, arguments: Iterable[Header]) -
 
 
 def check_subscription(source: StoredExchange, binding: StoredBinding) -> None:
-    """Raises RequestRefused BAD_REQUEST unless a binding with `sns_attributes` has a valid shape."""
+    """Raises RequestRefused BAD_REQUEST unless a binding may have `sns_attributes`."""
     if not (_can_have_subscriptions(source) and binding.queue_key) or binding.routing_key:
         text = (
             "needs a declared fanout exchange that is not auto-delete, a queue, and no routing key"

@@ -56,7 +56,8 @@ def set_exchange_arguments(tables: RoutingTables, command: r.SetExchangeArgument
 def _change_exchange(
     tables: RoutingTables, old: StoredExchange, new: StoredExchange
 ) -> CatalogReply:
-    if refused := _refuse_growth(tables, 0, (), new.extra_bytes - old.extra_bytes):
+    more_bytes = new.extra_bytes - old.extra_bytes
+    if more_bytes > 0 and (refused := _refuse_growth(tables, 0, (), more_bytes)):
         return refused
     if new != old:
         tables.put(new)

@@ -116,6 +116,26 @@ def test_the_bindings_at_each_end_are_limited(monkeypatch):
         assert cluster.refused(r.AddBindings(bindings=(row,))) == "QUOTA"
 
 
+def test_a_late_or_oversized_change_of_an_sns_subscription_or_topic_changes_nothing(monkeypatch):
+    monkeypatch.setattr(apply_routing, "ALL_BINDINGS_BYTES_MAX", 100)
+    cluster = Cluster(1)
+    topic = declare(cluster, "t")
+    old = binding("t", "q", queue_key="default/q", sns_attributes=b"old")
+    bind(cluster, old)
+    replacing = r.AddBindings(bindings=(replace(old, sns_attributes=b"new"),), replaced=(1,))
+    oversized = replace(replacing, bindings=(replace(old, sns_attributes=bytes(100)),))
+    assert cluster.refused(oversized) == "QUOTA"
+    cluster.ok(replacing, r.TopologyChanged)
+    assert cluster.refused(replacing) == "STALE"
+    assert [row.sns_attributes for row in cluster.catalog.bindings.values()] == [b"new"]
+
+    setting = r.SetExchangeArguments(number=topic.number, replaced_json="", arguments_json="{}")
+    assert cluster.refused(replace(setting, arguments_json=" " * 5_000)) == "QUOTA"
+    cluster.ok(setting, r.TopologyChanged)
+    assert cluster.refused(replace(setting, arguments_json="[]")) == "STALE"
+    assert cluster.catalog.exchange("default", "t").arguments_json == "{}"
+
+
 def test_a_checkpoint_restores_the_topology():
     cluster = Cluster(1)
     declare(cluster, "ünï", alternate=("",), is_durable=True)
