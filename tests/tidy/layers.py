@@ -153,6 +153,7 @@ LIBRARIES = {
     "node.store.tiering.segment": "cryptography",
     "node.base.encryption": "cryptography",
     "node.cli.backup.encryption": "cryptography",
+    **dict.fromkeys(_each("node.base.filters", "sns_fields sns_operators sns_policy"), "orjson"),
     "node.base.records": "zstandard",
     "node.base.rpc": "grpc google.rpc",
     "node.base.tls": "cryptography",
