@@ -42,6 +42,13 @@ class SessionLiveness:
     has_ended: bool = False
     fallback_round: int = 0  # limits it to one fallback per round, however many leaders it has
 
+    def hear(self, now: float) -> None:
+        self.heard_at = now
+
+    def invalidate_keys(self) -> None:
+        """Makes the node's next heartbeat ask again which timeouts it renews for this session."""
+        self.keys = None
+
 
 @dataclass(slots=True)
 class _Heartbeat:

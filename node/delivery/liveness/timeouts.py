@@ -34,6 +34,13 @@ class ConsumerTimeout:
     heard_at_ms: int
     needs_contact: bool = False  # Heartbeats still count, but are reported as unconfirmed.
 
+    def hear(self, at_ms: int) -> None:
+        """Notes a heartbeat, unless a later one is known."""
+        self.heard_at_ms = max(self.heard_at_ms, at_ms)
+
+    def require_contact(self, is_required: bool) -> None:
+        self.needs_contact = is_required
+
 
 class ConsumerTimeouts:
     """Measures silence in the time that the event loop has run, so a paused node blames nobody.
@@ -73,7 +80,7 @@ class ConsumerTimeouts:
         for position, (key, silent_ms) in enumerate(entries):
             timeout = self._running.get(key)
             if timeout is not None:
-                timeout.heard_at_ms = max(timeout.heard_at_ms, self.now_ms - silent_ms)
+                timeout.hear(self.now_ms - silent_ms)
             if timeout is None or timeout.needs_contact:
                 result.unconfirmed.append(position)
         return result

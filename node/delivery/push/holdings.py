@@ -26,6 +26,8 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import RecordBatch
 
 _REJECTED = "rejected"
+# A pause waits at most this many ticks for the leader to account for its leases.
+_PAUSED_TICKS_MAX = 40
 _ACTIONS: dict[Disposition, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
@@ -54,7 +56,6 @@ class PartitionHoldings:
 
     `delivered` counts the records that consumers have yet to settle. `queued` and `confirmed` count
     settlements since the session began, so the nth one has been answered once `confirmed` >= n.
-    The session queues the settlements, and sets the fields of a pause.
     """
 
     def __init__(self, partition: int) -> None:
@@ -63,12 +64,12 @@ class PartitionHoldings:
         self.delivered = 0
         self.queued = 0
         self.confirmed = 0
-        self.returned_until = 0  # what `queued` was when a record last returned to the queue
+        self._returned_until = 0  # what `queued` was when a record last returned to the queue
         self.unsent: deque[UnsentSettlement] = deque()
         self.in_flight: own.SettleRequest | None = None
         self._in_flight_records = 0
         # While the partition is paused, this is the number of ticks that it has waited.
-        self.paused_ticks: int | None = None
+        self._paused_ticks: int | None = None
         # While this is set, arriving records go back too, or they would overtake returned ones.
         self.is_returning = False
         # Each is (`queued` before some settlements, `queued` after them, a callback). The callback
@@ -79,8 +80,66 @@ class PartitionHoldings:
     def awaits_quiet(self) -> bool:
         """Whether a pause waits only for the leader's report. Settlements are held back then,
         because the report would not show which of them it includes."""
-        is_back = self.in_flight is None and self.confirmed >= self.returned_until
-        return is_back and self.paused_ticks is not None
+        is_back = self.in_flight is None and self.confirmed >= self._returned_until
+        return is_back and self._paused_ticks is not None
+
+    @property
+    def is_pause_overdue(self) -> bool:
+        return (self._paused_ticks or 0) > _PAUSED_TICKS_MAX
+
+    def pause(self) -> bool:
+        """Returns False if the partition was paused already."""
+        if self._paused_ticks is not None:
+            return False
+        self._paused_ticks = 0
+        return True
+
+    def return_arrivals(self) -> None:
+        self.is_returning = True
+
+    def tick(self) -> None:
+        """Counts a tick of a pause, if it has been spent waiting for the leader's report."""
+        self._paused_ticks = (self._paused_ticks or 0) + 1 if self.awaits_quiet else 0
+
+    def resume(self) -> None:
+        self._paused_ticks = None
+        self.is_returning = False
+
+    def count_delivered(self, records: int) -> None:
+        self.delivered += records
+
+    def settle(self, settlement: UnsentSettlement) -> None:
+        """Queues the settlement of a delivered record."""
+        self.unsent.append(settlement)
+        self.delivered -= 1
+        self.queued += 1
+
+    def give_back(self, lease_id: int, offset: int) -> None:
+        """Queues the release of a record that no consumer has seen."""
+        self.unsent.append((lease_id, Disposition.RETURN, offset))
+        self.queued += 1
+        self.is_returning = True
+        self.note_return()
+
+    def note_return(self) -> None:
+        """Makes a pause last until the settlements that are queued now have been confirmed."""
+        self._returned_until = self.queued
+
+    def watch(self, count: int, on_lost: Callable[[], None]) -> None:
+        """Calls back if the next `count` settlements may have no effect."""
+        if self.is_void:
+            on_lost()
+        else:
+            self.watchers.append((self.queued, self.queued + count, on_lost))
+
+    def end(self, queue_exists: Callable[[], object]) -> None:
+        """Drops the settlements, which counts as their loss unless the queue has been deleted."""
+        self.is_void = True
+        self.unsent.clear()
+        while self.watchers:
+            _, _, on_lost = self.watchers.popleft()
+            if queue_exists():
+                on_lost()
 
     def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
         """Returns the leased records of a delivery, and their average size."""
@@ -109,14 +168,14 @@ class PartitionHoldings:
         lease.record_bytes = len(data) // max(1, len(messages)) + 1
         return messages, lease.record_bytes
 
-    def next_request(self) -> own.SettleRequest:
+    def next_request(self, subscription_id: str) -> own.SettleRequest:
         """Moves unsent settlements into `in_flight`, in the form in which the leader takes them.
 
         `settled` and `returned` are flat lists of integers. An entry of `returned` has five, ending
         with a flag for a failed attempt and a zero for no delay. `undelivered` has their indexes.
         """
         records = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
-        request = self.in_flight = own.SettleRequest()
+        request = self.in_flight = own.SettleRequest(subscription_id=subscription_id)
         entries = [self.unsent.popleft() for _ in range(records)]
         for (lease_id, action), offsets in _by_lease(entries).items():
             for first, last in _ranges(offsets):

@@ -194,7 +194,7 @@ class ReplicatedSource:
             if self._rotation.is_single_active or self.is_private:
                 shared.return_arrivals()
         elif self._rotation:
-            self._ahead.acks += len(receipts)
+            self._ahead.count_acks(len(receipts))
         self.changed()
 
     @contextmanager
@@ -363,7 +363,7 @@ class ReplicatedSource:
                 acknowledged.append(message.receipt)
         if acknowledged:
             shared.settle(acknowledged, Disposition.ACKNOWLEDGE)
-            self._ahead.acks += len(acknowledged)
+            self._ahead.count_acks(len(acknowledged))
 
     def _report_damage(self, shared: SharedSession) -> None:
         """Cancels the consumers if only an operator can make the queue deliver again.
@@ -447,7 +447,7 @@ class ReplicatedSource:
         """Applies the queue's current settings, and returns whether records may be leased ahead."""
         if (settings := self.settings()) is None:
             return False
-        self._rotation.is_single_active = settings.single_active_consumer
+        self._rotation.follow_setting(is_single_active=settings.single_active_consumer)
         return not self.priority and may_lease_ahead(settings)
 
     # --- polling ---------------------------------------------------------------------------------
@@ -455,7 +455,7 @@ class ReplicatedSource:
     def _count_take(self) -> None:
         """Starts leasing ahead for a prompt caller, whose rate the Raft rounds have kept low."""
         self._polls.taken_at = self._loop.time()
-        self._ahead.acks += 1
+        self._ahead.count_acks(1)
         self._polls.prompt_streak += 1
         is_prompt = self._polls.prompt_streak >= PROMPT_STREAK
         if is_prompt and not self._ahead.records and self._follow_settings():

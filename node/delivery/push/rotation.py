@@ -33,6 +33,9 @@ class ReceiverRotation:
     def __contains__(self, receiver: PushReceiver) -> bool:
         return receiver in self._members
 
+    def follow_setting(self, *, is_single_active: bool) -> None:
+        self.is_single_active = is_single_active
+
     def add(self, receiver: PushReceiver) -> None:
         """Adds a receiver, which is skipped until its first `wake`."""
         self._members[receiver] = None

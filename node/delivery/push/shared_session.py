@@ -45,8 +45,6 @@ from quorumq.v1.errors_pb2 import Error
 BUFFER_BYTES_MAX = 4 << 20
 # Delivered records occupy no memory here, and a full buffer blocks the links instead.
 _WINDOW_BYTES = 1 << 50
-# A pause waits at most this many ticks for the leader to account for its leases.
-_PAUSED_TICKS_MAX = 40
 _REASON_BYTES_MAX = 1_000
 _REPEAT_DELAY_S = 0.25
 _READ_FAILURE_S = 5.0  # A partition that has not repeated its error for so long has recovered.
@@ -149,6 +147,7 @@ class SharedSession:
             self._return(messages)
         else:
             self.buffer += messages
+            self._waiting_time.count_arrivals(len(messages))
             self._arrivals.append((delivery, messages))
             self._count(record_bytes * len(messages))
         self.changed()
@@ -197,9 +196,8 @@ class SharedSession:
         """Removes the next record from the buffer, for a consumer that will settle it."""
         message = self.buffer.popleft()
         lease, _ = message.receipt
-        lease.holdings.delivered += 1
+        lease.holdings.count_delivered(1)
         self.delivered += 1
-        self._waiting_time.taken += 1
         self.buffered_bytes -= lease.record_bytes
         self.read_ahead.counters.read_ahead_bytes_now -= lease.record_bytes
         return message
@@ -222,13 +220,11 @@ class SharedSession:
         for lease, offset in receipts:
             holdings = lease.holdings
             if not holdings.is_void:
-                holdings.unsent.append((lease.lease_id, action, offset))
-                holdings.delivered -= 1
-                holdings.queued += 1
+                holdings.settle((lease.lease_id, action, offset))
                 self.delivered -= 1
                 self.unsent += 1
                 if is_requeued:
-                    holdings.returned_until = holdings.queued
+                    holdings.note_return()
                     self._pause(holdings)
 
     def holds(self, holdings: PartitionHoldings) -> bool:
@@ -237,10 +233,7 @@ class SharedSession:
     def watch(self, receipts: Sequence[Any], on_lost: Callable[[], None]) -> None:
         """Calls back if the settlements of these records, which must follow, may have no effect."""
         for holdings, count in Counter(lease.holdings for lease, _ in receipts).items():
-            if holdings.is_void:
-                on_lost()
-            else:
-                holdings.watchers.append((holdings.queued, holdings.queued + count, on_lost))
+            holdings.watch(count, on_lost)
 
     @contextmanager
     def enlisting(self, records: int) -> Iterator[None]:
@@ -257,7 +250,7 @@ class SharedSession:
         """Stops counting records that a transaction has settled."""
         for lease, _ in receipts:
             if not lease.holdings.is_void:
-                lease.holdings.delivered -= 1
+                lease.holdings.count_delivered(-1)
                 self.delivered -= 1
 
     def give_back(self) -> None:
@@ -267,7 +260,6 @@ class SharedSession:
                 self._pause(self._holdings(partition))
         self._may_have_surplus = False
         messages, self.buffer = self.buffer, deque()
-        self._waiting_time.taken += len(messages)
         self.note_waiting()
         self._count(-self.buffered_bytes)
         self._return(messages)
@@ -286,7 +278,7 @@ class SharedSession:
     def return_arrivals(self) -> None:
         """Gives back the records that are on their way from paused partitions, too."""
         for holdings in self.paused.values():
-            holdings.is_returning = True
+            holdings.return_arrivals()
 
     def request(self, records: int, window_bytes: int = _WINDOW_BYTES) -> None:
         """Sets how many records are wanted besides those that consumers hold.
@@ -317,8 +309,7 @@ class SharedSession:
                     self.session.settlements.flush_acks()
             elif holdings.unsent and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
-                request = holdings.next_request()
-                request.subscription_id = self.consumer.subscription_id
+                request = holdings.next_request(self.consumer.subscription_id)
                 is_ack = not (request.returned or request.given_up)
                 plan = self._plan(holdings)
                 self.session.settlements.send(plan, is_ack=is_ack, may_defer=may_defer)
@@ -330,20 +321,15 @@ class SharedSession:
             if not holdings.awaits_quiet:
                 continue
             held = holdings.delivered + len(holdings.unsent)
-            is_overdue = (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
-            if self.session.is_quiet(partition, held=held) or is_overdue:
+            if self.session.is_quiet(partition, held=held) or holdings.is_pause_overdue:
                 del self.paused[partition]
-                holdings.paused_ticks = None
-                holdings.is_returning = False
+                holdings.resume()
                 self.session.credit.pause([partition], is_paused=False)
 
     def tick(self) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
         for holdings in self.paused.values():
-            if holdings.awaits_quiet:
-                holdings.paused_ticks = (holdings.paused_ticks or 0) + 1
-            else:
-                holdings.paused_ticks = 0
+            holdings.tick()
         return self._waiting_time.tick(len(self.buffer))
 
     def settlements(self) -> list[tuple[PartitionHoldings, int]]:
@@ -361,12 +347,7 @@ class SharedSession:
         self._count(-self.buffered_bytes)
         self.paused.clear()
         for holdings in self._partitions.values():
-            holdings.is_void = True
-            holdings.unsent.clear()
-            while holdings.watchers:
-                _, _, on_lost = holdings.watchers.popleft()
-                if self.settings() is not None:  # The queue still exists.
-                    on_lost()
+            holdings.end(queue_exists=self.settings)
 
     def _holdings(self, partition: int) -> PartitionHoldings:
         if (holdings := self._partitions.get(partition)) is None:
@@ -396,20 +377,13 @@ class SharedSession:
 
     def _return(self, messages: Sequence[SourcedMessage]) -> None:
         """Queues the release of records that no consumer has seen, and pauses their partitions."""
-        action = Disposition.RETURN
         for _, _, (lease, offset) in messages:
-            holdings = lease.holdings
-            if not holdings.is_returning:
-                holdings.is_returning = True
-                self._pause(holdings)
-            holdings.unsent.append((lease.lease_id, action, offset))
-            holdings.queued += 1
-            holdings.returned_until = holdings.queued
+            self._pause(lease.holdings)
+            lease.holdings.give_back(lease.lease_id, offset)
         self.unsent += len(messages)
 
     def _pause(self, holdings: PartitionHoldings) -> None:
-        if holdings.paused_ticks is None:
-            holdings.paused_ticks = 0
+        if holdings.pause():
             self.paused[holdings.partition] = holdings
             self.session.credit.pause([holdings.partition], is_paused=True)
 

@@ -45,17 +45,24 @@ class UngroupedConsumers:
     tasks: TaskGroup
 
     def __post_init__(self) -> None:
-        self.members: dict[MovableSource, None] = {}  # the consumers that still use `shared`
+        self._members: dict[MovableSource, None] = {}  # the consumers that still use `shared`
         self._moving = KeyedTasks(self.tasks, "move consumers")
         self.shared.watch_groups(self._groups_appeared)
 
+    def add(self, member: MovableSource) -> None:
+        self._members[member] = None
+        self.shared.changed()  # A group may have appeared before it became a member.
+
+    def remove(self, member: MovableSource) -> None:
+        self._members.pop(member, None)
+
     def _groups_appeared(self) -> None:
         self.on_groups()
-        if self.members:
+        if self._members:
             self._moving.start(self, self._move_all)
 
     async def _move_all(self) -> None:
-        while batch := list(islice(self.members, _MOVES_AT_ONCE)):
+        while batch := list(islice(self._members, _MOVES_AT_ONCE)):
             moved = await asyncio.gather(*(member.move() for member in batch))
             if not all(moved):
                 await asyncio.sleep(_RETRY_S)
@@ -81,8 +88,7 @@ class MovableSource:
         self._receiver = receiver
         await self._current.attach(receiver, is_exclusive=is_exclusive)
         if self._receiver is not None:
-            self._consumers.members[self] = None
-            self._shared.changed()  # A group may have appeared before it became a member.
+            self._consumers.add(self)
 
     async def move(self) -> bool:
         """Moves the consumer to a private source. Returns False if that must be tried again.
@@ -103,7 +109,7 @@ class MovableSource:
         finally:
             self._joining = None
         if self._receiver is not None:
-            del self._consumers.members[self]
+            self._consumers.remove(self)
             self._shared.detach(receiver)
             self._current = private
             private.wake(receiver)
@@ -111,7 +117,7 @@ class MovableSource:
 
     def detach(self, receiver: PushReceiver) -> None:
         self._receiver = None
-        self._consumers.members.pop(self, None)
+        self._consumers.remove(self)
         self._current.detach(receiver)
         if self._joining is not None:
             self._joining.detach(receiver)

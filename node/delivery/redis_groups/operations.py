@@ -113,7 +113,7 @@ class RedisGroupLeader:
         leader = await self._leader(local, request.subscription_id)
         step = request.step
         if step.kind == _Step.KIND_READ_NEW:
-            await _admit_reader(local, leader)
+            await _admit_reader(leader)
         if step.force and step.entries.ms and step.kind in _FORCING:
             if (row := self._router.catalog.subscription_by_id(request.subscription_id)) is None:
                 raise LeaderNotReady("this node does not know the subscription")
@@ -174,7 +174,7 @@ class RedisGroupLeader:
         """Reports whether a read is worth a log entry. A request with a consumer is a poll, which
         does not wait for entries. Other requests wait for up to WAIT_S."""
         leader = await self._leader(local, request.subscription_id)
-        await _admit_reader(local, leader)
+        await _admit_reader(leader)
         if request.HasField("consumer"):
             if not self._needs_step(leader, request):
                 await local.group.read_index()
@@ -256,7 +256,7 @@ def _refusal_of(result: pb.StepResult) -> RequestRefused:
     return RequestRefused("OUTCOME_UNKNOWN", "the command arrived too late")
 
 
-async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
+async def _admit_reader(leader: QueueLeader) -> None:
     """Counts a read as a use of the queue, or refuses it if the queue promises an order or
     exclusive use, which a consumer without a connection cannot honour."""
     settings = leader.settings()
@@ -268,9 +268,7 @@ async def _admit_reader(local: LocalReplica, leader: QueueLeader) -> None:
         raise RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
     if leader.lifetime.abandon_if_due():
         raise abandoned()
-    leader.lifetime.pull_count += 1
-    local.pulls.add(leader.queue.subscription_id)
-    await leader.idle_mark.record_use()
+    await leader.record_pull()
 
 
 def _min_idle_ms(request: pb.GroupWaitRequest) -> int | None:

@@ -48,7 +48,7 @@ class StreamMember:
 
     def invalidate_heartbeat_keys(self) -> None:
         """Makes the node's next heartbeat ask again which timeouts it renews for this session."""
-        self._liveness.keys = None
+        self._liveness.invalidate_keys()
 
     def report_error(self, partition: int, refused: RequestRefused) -> None:
         """Sends a retriable error to the consumer once. Any other error ends the stream."""

@@ -80,7 +80,7 @@ class StreamSession(ConsumerSession):
     ) -> None:
         try:
             async for request in requests:
-                self._liveness.heard_at = self._router.running_clock.time()
+                self._liveness.hear(self._router.running_clock.time())
                 match request.WhichOneof("command"):
                     case "commit":
                         await self._commits.add(request.commit)

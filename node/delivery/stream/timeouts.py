@@ -64,7 +64,7 @@ class OwnerTimeouts:
 
     def record_heartbeat(self, local: LocalReplica, subscription_id: str, silent_ms: int) -> None:
         if (timeout := self._find(local, subscription_id)) is not None:
-            timeout.heard_at_ms = max(timeout.heard_at_ms, self._node.now_ms - silent_ms)
+            timeout.hear(self._node.now_ms - silent_ms)
 
     def silent_ms(self, local: LocalReplica, subscription_id: str) -> int:
         timeout = self._find(local, subscription_id)
@@ -182,4 +182,4 @@ class TimedGroup(ConsumerGroup):
     def _rebalance(self) -> None:
         super()._rebalance()
         for timeout in self._running.values():
-            timeout.needs_contact = True  # Each member must ask for its new assignment.
+            timeout.require_contact(True)  # Each member must ask for its new assignment.

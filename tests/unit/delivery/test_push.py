@@ -29,7 +29,7 @@ def test_settlements_merge_into_ranges_by_lease_and_action():
     holdings, ack = PartitionHoldings(2), Disposition.ACKNOWLEDGE
     holdings.unsent += [(7, ack, 12), (8, ack, 20), (7, ack, 10), (7, Disposition.RETURN, 13)]
     holdings.unsent += [(7, ack, 11), (7, ack, 14), (7, Disposition.REJECT, 15)]
-    request = holdings.next_request()
+    request = holdings.next_request("jobs")
     assert request.settled == [7, 10, 3, 7, 14, 1, 8, 20, 1]
     assert (request.returned, request.undelivered) == ([7, 13, 1, 0, 0], [0])
     assert [(one.first, one.count, one.reason) for one in request.given_up] == [(15, 1, "rejected")]
@@ -38,7 +38,7 @@ def test_settlements_merge_into_ranges_by_lease_and_action():
 def test_a_request_takes_no_more_settlements_than_a_leader_accepts():
     holdings = PartitionHoldings(0)
     holdings.unsent += [(n, Disposition.RETURN, n) for n in range(SETTLEMENTS_MAX + 1)]
-    assert len(holdings.next_request().undelivered) == SETTLEMENTS_MAX
+    assert len(holdings.next_request("jobs").undelivered) == SETTLEMENTS_MAX
     holdings.confirm()
     assert (holdings.confirmed, len(holdings.unsent)) == (SETTLEMENTS_MAX, 1)
 

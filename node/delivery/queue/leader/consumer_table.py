@@ -12,12 +12,13 @@ that may have crashed a consumer.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+from node.base.background.weak import ignore
 from node.delivery.queue.leader.presence import ConsumerPresence
-from node.delivery.queue.scheduling.attached import SERVED, STANDBY, AttachedConsumer, ConsumerPhase
+from node.delivery.queue.scheduling.attached import STANDBY, AttachedConsumer
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.reserve import count_acknowledged
 from node.log.read.request import ReceiveLimits
@@ -84,10 +85,8 @@ class ConsumerTable:
 
     def take_volunteers(self) -> list[AttachedConsumer]:
         """Returns the consumers that have asked for a suspect since the last call."""
-        volunteers = [one for one in self._volunteers if one.isolation.volunteers]
+        volunteers = [one for one in self._volunteers if one.take_volunteering()]
         self._volunteers = {}
-        for consumer in volunteers:
-            consumer.isolation.volunteers = False
         return volunteers
 
     def add(self, consumer: AttachedConsumer) -> None:
@@ -97,12 +96,15 @@ class ConsumerTable:
             self.shared[consumer] = None
         key = consumer.limits, consumer.is_pooled
         self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
-        consumer.credit_changed = self._credit_changed
+        consumer.report_credit_to(self._credit_changed)
         if not consumer.session.session_timeout_ms:
             self._add_pull(consumer.session.session_id)
             self._pulls_added += 1
             if self._pulls_added > len(self._queue.sessions) + _ENDED_PULLS_MAX:
                 self._index_pulls()
+
+    def note_opened(self, consumer: AttachedConsumer) -> None:
+        self.opening.pop(consumer, None)
 
     def sessions_of(self, caller: str) -> list[int]:
         """Returns the numbers of a caller's open pull sessions. `caller` is the start of their ids,
@@ -129,7 +131,7 @@ class ConsumerTable:
         if self._by_id.get(consumer.session.session_id) is not consumer:
             return
         del self._by_id[consumer.session.session_id]
-        consumer.credit_changed = lambda _consumer: None
+        consumer.report_credit_to(ignore)
         self.opening.pop(consumer, None)
         self.shared.pop(consumer, None)
         self._changed.pop(consumer, None)
@@ -157,28 +159,20 @@ class ConsumerTable:
         """
         sessions = self._queue.sessions
         number = self._queue.next_session
-        pulls: list[tuple[AttachedConsumer, ConsumerPhase]] = []
-        if not self.active_session_id and len(sessions) + len(self.opening) <= SESSIONS_MAX:
-            for consumer in self.opening:
-                if consumer.session.session_id in sessions.numbers:
-                    continue
-                # A pull with `key_runs` must wait until this update has classified the newest
-                # records.
-                is_pull = not consumer.session.session_timeout_ms
-                if is_pull and not (consumer.session.key_runs or consumer.detached):
-                    pulls.append((consumer, consumer.phase))
-                    consumer.number = number
-                    consumer.phase = SERVED
-                    self.selector.update(consumer)
-                number += 1
-        try:
+        with ExitStack() as served:
+            if not self.active_session_id and len(sessions) + len(self.opening) <= SESSIONS_MAX:
+                for consumer in self.opening:
+                    if consumer.session.session_id in sessions.numbers:
+                        continue
+                    # A pull with `key_runs` must wait until this update has classified the newest
+                    # records.
+                    is_pull = not consumer.session.session_timeout_ms
+                    if is_pull and not (consumer.session.key_runs or consumer.detached):
+                        served.callback(self.selector.update, consumer)
+                        served.enter_context(consumer.served_as(number))
+                        self.selector.update(consumer)
+                    number += 1
             yield
-        finally:
-            for consumer, phase in pulls:
-                consumer.number = 0
-                if consumer.detached is None:
-                    consumer.phase = phase
-                self.selector.update(consumer)
 
     def choose_active(self, *, single_active: bool) -> str:
         """Puts the other sessions on standby if one is exclusive, takes over or is the single
@@ -286,8 +280,7 @@ class ConsumerTable:
             if consumer.reserve is not None:
                 counted = consumer.reserve.replaced | counted
             if records := count_acknowledged(self._queue.leases, consumer.number, settled, counted):
-                consumer.renew(index, records)
-                self.selector.in_flight[consumer] = None
+                self.selector.renew(consumer, index, records)
 
     def sync_from_state(self, applied_index: int) -> None:
         """Updates how many records the consumers hold, where that may have changed."""

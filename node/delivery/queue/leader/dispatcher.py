@@ -124,18 +124,12 @@ class Dispatcher:
 
     def _request_update(self, number: int, *, later: bool = False) -> None:
         """Marks a queue as busy and requests its update. With `later`, the update may linger."""
-        leader = self._leaders.by_number.get(number)
-        if leader is not None:
-            self._leaders.idle.pop(number, None)
-            self._leaders.busy[number] = leader
-            self._leaders.ticks.request()
+        self._leaders.set_busy(number)
         if not later:
             self._requests.add_pending(number)
             self._run_soon()
         elif not self.has_ended:
             self._requests.add_lingering(number, on_timeout=self._run_lingering)
-        else:
-            self._requests.acks_only.discard(number)
 
     def _defer_update(self, number: int, outcomes: asyncio.Future[bytes]) -> None:
         """Requests a deferred update for a queue that has a consumer, and is therefore busy."""
@@ -145,8 +139,7 @@ class Dispatcher:
 
     def wake(self) -> None:
         """Gives every queue that is in use an update."""
-        self._requests.acks_only.clear()
-        self._requests.pending.update(dict.fromkeys(self._leaders.busy))
+        self._requests.add_for_all(self._leaders.busy)
         self._run_soon()
 
     def _store_changed(self) -> None:
@@ -226,14 +219,14 @@ class Dispatcher:
             if self._budget.is_exhausted:
                 self._budget.defer(self._run)
                 break
-            number, _ = self._requests.pending.popitem(last=False)
+            number = self._requests.pop()
             if (leader := self._leaders.busy.get(number)) is None:
                 continue
             self._budget.spend(QUEUE_UPDATE_US)
             leader.sync_from_state()
             has_only_acks = number in self._requests.acks_only
             update = leader.build_update(now, index=index, has_only_acks=has_only_acks)
-            self._requests.acks_only.discard(number)
+            self._requests.note_built(number)
             if update is not None:
                 leaders.append(leader)
                 updates.append(update)
@@ -256,7 +249,7 @@ class Dispatcher:
             logger.debug("group %d: no update: %s", self.local.group_id, error)
             for leader in leaders:
                 leader.update_failed(index)
-                self._requests.pending[leader.queue.number] = None
+                self._requests.repeat(leader.queue.number)
             self._backoff_timer.start(_BACKOFF_S, self._run_soon)
             return
         self._in_flight = leaders
@@ -300,7 +293,7 @@ class Dispatcher:
                 if leader.may_have_due_times:
                     self._timers.schedule(leader, self.local.store.stamp(), self._request_update)
             elif not leader.settlements.acks.linger.pending:
-                self._requests.pending[leader.queue.number] = None
+                self._requests.repeat(leader.queue.number)
 
     # --- appends ---------------------------------------------------------------------------------
 
@@ -405,11 +398,10 @@ class Dispatcher:
         if self.has_ended:
             return
         self.has_ended = True
-        self._leaders.has_ended = True
-        self._leaders.ticks.end()
+        self._leaders.end()
         self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
-        self._requests.linger_timer.cancel()
+        self._requests.end()
         self._backoff_timer.cancel()
         self._timers.cancel_all()
         for leader in self._leaders.by_number.values():
@@ -449,7 +441,6 @@ class Dispatcher:
         self.end()
         self._leaders.clear()
         self._timers.cancel_all()
-        self._requests.lingering.clear()
         self._resting = ()
 
 

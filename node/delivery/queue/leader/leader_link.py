@@ -198,7 +198,7 @@ class LeaderLink:
         self._reports.pop(partition, None)
         if partition in self._watches:
             leader, watcher = self._watches.pop(partition)
-            leader.supply.watchers.pop(watcher, None)
+            leader.supply.unwatch(watcher)
             leader.registered_pulls.withdraw_all(self)
 
     def _register_pull(self, request: pb.ParkPull) -> None:
@@ -327,7 +327,7 @@ class AttachedPartition:
             response = self._delivery(lease_id, lease, stored)
         except (CorruptEntry, CorruptRow) as error:
             return partial(self._deliver_repaired, lease_id, handle, error)
-        self.consumer.pace.sent_at = asyncio.get_running_loop().time()
+        self.consumer.pace.note_delivery(asyncio.get_running_loop().time())
         if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
             return partial(_hand_over_slowly, response, handle)
         return handle(response)

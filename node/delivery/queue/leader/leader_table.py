@@ -53,7 +53,7 @@ class LeaderTable:
         self.idle: dict[int, int] = {}  # the other queues, with the end offset at their last update
         self.unpolled = 0  # how many idle queues are still to be polled
         self.is_adding = False  # Some queues still wait for their leaders.
-        self.has_ended = False
+        self._has_ended = False
         self.ticks = TickRequests(self.node.tick_due, self.local.group_id)
         self._settings: dict[int, QueueSettings] = {}  # as of `catalog_version`
         self.catalog_version = self.node.catalog.alterations
@@ -68,7 +68,7 @@ class LeaderTable:
 
     def sync(self) -> None:
         """Keeps a leader for each queue that both the state machine and the catalog have."""
-        if self.has_ended and not self.by_number:
+        if self._has_ended and not self.by_number:
             return
         self.follow_settings()
         queues = self.local.store.machine.queues
@@ -157,6 +157,12 @@ class LeaderTable:
             self.rejecting.pop(number, None)
         self.request_update(number)
 
+    def set_busy(self, number: int) -> None:
+        if (leader := self.by_number.get(number)) is not None:
+            self.idle.pop(number, None)
+            self.busy[number] = leader
+            self.ticks.request()
+
     def set_idle(self, number: int) -> None:
         del self.busy[number]
         self.idle[number] = self.local.store.machine.stable_offset
@@ -183,6 +189,10 @@ class LeaderTable:
                 self.request_update(number)
             elif due_ms is not None:
                 self.ticks.request_in(min(due_ms, TIMER_S_MAX * 1000))
+
+    def end(self) -> None:
+        self._has_ended = True
+        self.ticks.end()
 
     def clear(self) -> None:
         """Drops the leaders and the callbacks, which refer to the dispatcher."""

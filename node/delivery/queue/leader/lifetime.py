@@ -8,7 +8,8 @@ A *claim* defers `auto_delete` briefly for a client that is about to consume.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from itertools import chain
 from math import inf
@@ -55,7 +56,7 @@ class QueueLifetime(LeaderPart):
         super().__init__(context)
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
-        self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
+        self._waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
         self._presence = context.consumers.presence
         self._dead_letters = dead_letters
         self._pulls_seen = 0
@@ -92,6 +93,18 @@ class QueueLifetime(LeaderPart):
         """Notes a use, which restarts the idle time."""
         self._idle_ms = None
         self._mark.remove()
+
+    def count_pull(self) -> None:
+        self.pull_count += 1
+
+    @contextmanager
+    def pull_waiting(self) -> Iterator[None]:
+        """Keeps the queue in use while a pull waits at this leader."""
+        self._waiting_pulls += 1
+        try:
+            yield
+        finally:
+            self._waiting_pulls -= 1
 
     def awaits_delayed(self) -> bool:
         """Returns whether a record is not due yet. No consumer could have taken it, so the queue is
@@ -149,7 +162,7 @@ class QueueLifetime(LeaderPart):
             return 0
         if self._queue.leased_records or self._presence.has_consumers:
             return inf  # Such a use ends with an update.
-        if self.waiting_pulls or self._consumers:
+        if self._waiting_pulls or self._consumers:
             return 0
         if self._idle_ms is None:
             return inf if self.awaits_delayed() else 0  # The due time wakes the queue.
@@ -181,7 +194,7 @@ class QueueLifetime(LeaderPart):
         return max(min(self._mark_after_ms, expiry_ms // 4), _FIRST_MARK_AFTER_MS)
 
     def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
-        if self.waiting_pulls or self._queue.leased_records:
+        if self._waiting_pulls or self._queue.leased_records:
             self.renew()
         if not self._measure_idleness(rules, elapsed_ms):
             return Usage.IN_USE

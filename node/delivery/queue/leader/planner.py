@@ -100,9 +100,9 @@ class LeasePlanner(LeaderPart):
             return False
         settings = self._settings()
         has_groups = settings.message_groups or self._scheduler.groups.are_seen
-        self._scheduler.groups.are_held = has_groups and self._hold.poll()
+        holds_groups = has_groups and self._hold.poll()
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
-        self._scheduler.is_held = is_ordered and self._hold.poll()
+        self._scheduler.hold(groups=holds_groups, records=is_ordered and self._hold.poll())
         return self._scheduler.is_held
 
     async def refresh_hold(self) -> None:
@@ -220,7 +220,7 @@ class LeasePlanner(LeaderPart):
         if plan.damage is not None:
             self._on_damage(plan.damage)
         if plan.miss is None:
-            self._needed.failure = None
+            self._needed.forget_failure()
         else:
             self._needed.start(plan.miss)
         self._fetch_wanted()
@@ -241,8 +241,7 @@ class LeasePlanner(LeaderPart):
             self._scheduler.requeue_grace.add(records, now.wall_time_ms)
 
     def _fetch_wanted(self) -> None:
-        if (miss := self._scheduler.wanted) is not None:
-            self._scheduler.wanted = None
+        if (miss := self._scheduler.take_wanted()) is not None:
             self._wanted.start(miss)
 
     def _new_pulls(self, settings: QueueSettings) -> AbstractContextManager[None]:
@@ -337,6 +336,9 @@ class StoreWait:
 
     def start(self, miss: NotCached) -> None:
         self.tasks.start(self, self._fetch, miss)
+
+    def forget_failure(self) -> None:
+        self.failure = None
 
     async def _fetch(self, miss: NotCached) -> None:
         self._timer.cancel()

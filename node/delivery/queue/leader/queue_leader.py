@@ -34,7 +34,7 @@ from node.delivery.queue.leader.planner import LeasePlanner
 from node.delivery.queue.leader.registered_pulls import RegisteredPulls
 from node.delivery.queue.leader.reserves import LeaseReserves
 from node.delivery.queue.leader.session_timeouts import SessionTimeouts
-from node.delivery.queue.leader.sessions import QueueSessions, SessionEnd
+from node.delivery.queue.leader.sessions import QueueSessions
 from node.delivery.queue.leader.settle_calls import AckTerms, release_request
 from node.delivery.queue.leader.settlements import QueueSettlements
 from node.delivery.queue.leader.supply import SupplyReporter
@@ -175,6 +175,13 @@ class QueueLeader:
         self.sync_from_state()
         self.sessions.attach(consumer)
 
+    async def record_pull(self) -> None:
+        """Counts a pull as a use of the queue. Raises the errors of a proposal."""
+        self.lifetime.count_pull()
+        self.local.pulls.add(self.queue.subscription_id)
+        if self.idle_mark.is_set:
+            await self.idle_mark.record_use()
+
     def settle(self, request: pb.SettleRequest) -> asyncio.Future[bytes]:
         """Queues settlements for the next update. The future has their outcomes once they are
         durable."""
@@ -236,7 +243,7 @@ class QueueLeader:
         if leases:
             outcomes = self.settle(release_request(leases, is_interrupted=True))
             outcomes.add_done_callback(asyncio.Future.exception)  # Nobody awaits a failure.
-        self.sessions.closings.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
+        self.sessions.closings.close_all(numbers)
         if queue.next_session == below:
             self.consumers.presence.forget_past_consumers()
 
@@ -261,7 +268,7 @@ class QueueLeader:
 
     async def refresh(self) -> None:
         """Returns when new records are classified, and due times and deadlines are processed."""
-        self.scheduler.is_classifying_all = True
+        self.scheduler.classify_all()
         while not self.has_ended:
             self.wake()
             await self.supply.next_update()
@@ -321,7 +328,7 @@ class QueueLeader:
     def purged(self, spared_below: int) -> None:
         """Catches up after a purge. It has spared the leases with ids below `spared_below`, whose
         records are removed later if they are returned undelivered."""
-        self.settlements.purged_below = spared_below
+        self.settlements.note_purge(spared_below)
         self.changed()
 
     def pass_time(self, elapsed_ms: int) -> bool:

@@ -102,7 +102,7 @@ class RegisteredPulls(LeaderPart):
             request = pull.request
             consumer = PullConsumer(request, pull.partition, self._wake)
             self._sessions.attach(consumer)
-            self._supply.pulls.add(consumer)
+            self._supply.add_pull(consumer)
             consumer.allow(pb.Allow(records=request.records_max, bytes=request.bytes_max))
             timer = loop.call_later(COLLECT_S, self._release_uncollected, session_id)
             self._served[session_id] = _ServedPull(pull, consumer, timer)
@@ -138,7 +138,7 @@ class RegisteredPulls(LeaderPart):
     def _release_uncollected(self, session_id: str) -> None:
         served = self._served.pop(session_id)
         served.timer.cancel()
-        self._supply.pulls.remove(served.consumer)
+        self._supply.remove_pull(served.consumer)
         if self._consumers.get(session_id) is served.consumer:  # It was not replaced or rejected.
             self._sessions.detach(served.consumer)
             with suppress(TaskGroupClosing):

@@ -19,8 +19,6 @@ from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import is_only_partition
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
-    PROMPT_S,
-    PROMPT_STREAK,
     may_lease_ahead,
     schedule_tick,
 )
@@ -30,7 +28,6 @@ from node.partition.queues.rows import Lease
 from node.v1 import consume_pb2 as pb
 
 WINDOW_RECORDS_MAX = 16  # A larger window hides the Raft round by itself, with fewer leases.
-_INHERITED_TICKS = 40  # A consumer has no credit until all of its partitions have a leader.
 
 
 class LeaseReserves(LeaderPart):
@@ -70,12 +67,13 @@ class LeaseReserves(LeaderPart):
                 return False
             if not (consumer.number and self._is_wanted(consumer)):
                 return False
-            reserve = consumer.reserve = self._reserve_of(consumer.number)
-        reserve.ahead.acks += len(settled) // 3
-        pace = consumer.pace
-        is_prompt = not reserve.ahead.records and self._loop.time() < pace.sent_at + PROMPT_S
-        pace.prompt_acks = pace.prompt_acks + 1 if is_prompt else 0
-        if pace.prompt_acks >= PROMPT_STREAK and self._is_wanted(consumer):
+            reserve = self._reserve_of(consumer.number)
+            consumer.use_reserve(reserve)
+        reserve.ahead.count_acks(len(settled) // 3)
+        is_prompt = consumer.pace.note_ack(
+            self._loop.time(), is_leased_ahead=reserve.ahead.records > 0
+        )
+        if is_prompt and self._is_wanted(consumer):
             reserve.ahead.start()
         return self.renew(consumer, settled)
 
@@ -86,8 +84,7 @@ class LeaseReserves(LeaderPart):
             return False
         records = reserve.replace(self._queue.leases, settled[:])  # A list is faster.
         for remaining in reversed(range(records)):
-            reserve.waiting_time.taken += 1
-            has_room = consumer.replace(*reserve.leases.popleft())
+            has_room = consumer.replace(*reserve.pop())
             if not (remaining and has_room and self._prepare_next(reserve, consumer)):
                 break
         if not reserve.leases:
@@ -123,8 +120,7 @@ class LeaseReserves(LeaderPart):
         if (reserve := consumer.reserve) is None:
             return
         while consumer.has_credit and self._prepare_next(reserve, consumer):
-            reserve.waiting_time.taken += 1
-            consumer.pay(*reserve.leases.popleft())
+            consumer.pay(*reserve.pop())
         consumer.credit_changed(consumer)
 
     def _prepare_next(self, reserve: Reserve, consumer: AttachedConsumer) -> bool:
@@ -135,8 +131,7 @@ class LeaseReserves(LeaderPart):
         while reserve.leases:
             lease_id, _ = reserve.leases[0]
             if (lease := self._queue.leases.get(lease_id)) is None:
-                reserve.leases.popleft()  # It was trimmed, cancelled or purged.
-                reserve.waiting_time.taken += 1
+                reserve.pop()  # It was trimmed, cancelled or purged.
             elif lease.history.expires_at_ms and self._has_expired(lease):
                 self.give_back(reserve.session)
                 return False
@@ -176,19 +171,17 @@ class LeaseReserves(LeaderPart):
         missed = [lease_id for lease_id in self._queue.leases_of[number] if lease_id > last_id]
         if reserve is not None and reserve.is_in_use:
             while reserve.leases and reserve.leases[0][0] <= last_id and not reserve.is_returning:
-                reserve.leases.popleft()  # An outdated stream of the session had not received it.
-                reserve.waiting_time.taken += 1
+                reserve.pop()  # An outdated stream of the session had not received it.
             reserved = {lease_id for lease_id, _ in reserve.leases}
             missed = [lease_id for lease_id in missed if lease_id not in reserved]
         elif missed and missed[-1] < self._inherited_below and self._is_allowed(consumer):
             reserve = self._reserve_of(number)
             while missed and _may_be_reserved(leases[missed[-1]]):
                 lease_id = missed.pop()
-                reserve.leases.appendleft((lease_id, size(leases[lease_id])))
-                reserve.inherited_ticks = _INHERITED_TICKS
+                reserve.inherit(lease_id, size(leases[lease_id]))
         for lease_id in missed:
             consumer.give(lease_id)
-        consumer.reserve = reserve
+        consumer.use_reserve(reserve)
         return self._queue.held_by[number] - (reserve.uncounted(leases) if reserve else 0)
 
     def _reserve_of(self, number: int) -> Reserve:
@@ -206,17 +199,15 @@ class LeaseReserves(LeaderPart):
 
     def give_back(self, session: int) -> None:
         """Makes the next update release the session's reserve, if it has one."""
-        if (reserve := self._reserves.get(session)) is not None:
-            reserve.ahead.stop()
-            if reserve.is_in_use and not reserve.is_returning:
-                reserve.is_returning = True
-                self._wake()
+        reserve = self._reserves.get(session)
+        if reserve is not None and reserve.begin_return():
+            self._wake()
 
     def detach(self, consumer: AttachedConsumer) -> None:
         """Keeps inherited leases for the session's next stream, which may have received them."""
         if consumer.reserve is not None and not consumer.has_inherited_leases:
             self.give_back(consumer.number)
-        consumer.reserve = None
+        consumer.use_reserve(None)
 
     def give_back_all(self) -> None:
         for session in self._reserves:
@@ -237,14 +228,12 @@ class LeaseReserves(LeaderPart):
             consumer = self._consumer_of(reserve)
             had_acks = reserve.ahead.acks > 0
             is_wanted = consumer is not None and self._is_wanted(consumer)
-            reserve.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
-            reserve.inherited_ticks = max(0, reserve.inherited_ticks - 1) if reserve.leases else 0
-            if reserve.waiting_time.tick(len(reserve.leases)) and not reserve.inherited_ticks:
+            if reserve.tick(RESERVE_RECORDS_MAX if is_wanted else 0):
                 self.give_back(number)
             if not (had_acks or reserve.is_in_use or reserve.uncounted(self._queue.leases)):
                 del self._reserves[number]
                 if consumer is not None:
-                    consumer.reserve = None
+                    consumer.use_reserve(None)
         if self._reserves:
             schedule_tick(self._timer, weakly(self._tick))
 
@@ -305,7 +294,7 @@ class LeaseReserves(LeaderPart):
             lease = leases.get(row_id)
             reserve = None if lease is None else reserves.get(lease.session)
             if lease and reserve and lease.bits == 1 and lease.base_offset in reserve.proposed:
-                reserve.leases.append((row_id, reserve.proposed.pop(lease.base_offset)))
+                reserve.commit(row_id, lease.base_offset)
             else:
                 others.append(row_id)
         return others
@@ -317,11 +306,9 @@ class LeaseReserves(LeaderPart):
         self._filling = []
         self._releasing = []
         for reserve in filled:
-            reserve.proposed.clear()
+            reserve.forget_proposed()
         for reserve in released:
-            reserve.waiting_time.taken += len(reserve.leases)
-            reserve.leases.clear()
-            reserve.is_returning = False
+            reserve.end_return()
             self._wake()
         for reserve in (*filled, *released):
             if (consumer := self._consumer_of(reserve)) is not None:

@@ -37,13 +37,13 @@ class SessionTimeouts(LeaderPart):
         heard_at_ms = self._node.now_ms - min(silent_ms, self.silent_ms(number))
         self._heard_at_ms[number] = heard_at_ms
         if (timeout := self._running.get(number)) is not None:
-            timeout.heard_at_ms = heard_at_ms
+            timeout.hear(heard_at_ms)
 
     def set_attached(self, number: int, is_attached: bool) -> None:
         """Makes the node that serves a detached session contact this leader. That node may have
         missed the end of its link, and finds out by writing to it."""
         if (timeout := self._running.get(number)) is not None:
-            timeout.needs_contact = not is_attached
+            timeout.require_contact(not is_attached)
 
     def forget(self, number: int) -> None:
         self._heard_at_ms.pop(number, None)

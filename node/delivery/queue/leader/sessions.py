@@ -109,7 +109,7 @@ class QueueSessions(LeaderPart):
         self._wake()
         is_admitted = self._consumers.presence.report(consumer.session.session_id, presence)
         if is_admitted:
-            consumer.rotation.weight = max(1, presence.consumers)
+            consumer.set_weight(presence.consumers)
             self._consumers.selector.update(consumer)
         return is_admitted
 
@@ -278,7 +278,7 @@ class QueueSessions(LeaderPart):
         self.closings.timeouts.record_heartbeat(number)
         self.closings.timeouts.set_attached(number, is_attached=True)
         held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
-        self._consumers.opening.pop(consumer, None)
+        self._consumers.note_opened(consumer)
         is_standby = self._consumers.is_standby(consumer.session.session_id)
         held_bytes = self._held_bytes(consumer, number, held)
         consumer.opened(number, held, held_bytes, is_standby=is_standby)
@@ -333,6 +333,10 @@ class SessionClosings(LeaderPart):
             self.callers.append((number, result))
             self._wake()
         return result
+
+    def close_all(self, numbers: Iterable[int]) -> None:
+        """Has the next update close these sessions."""
+        self.pending.update(dict.fromkeys(numbers, SessionEnd.CLOSED))
 
     def follow_sessions(self) -> None:
         if self._error is None:

@@ -52,7 +52,7 @@ class QueueSettlements(LeaderPart):
     ) -> None:
         super().__init__(context)
         self.acks = AckBatcher(context.wake)
-        self.purged_below = 0  # The latest purge spared the leases with lower ids.
+        self._purged_below = 0  # The latest purge spared the leases with lower ids.
         self._late = LateSettlements(context.queue)
         self.reclaims = LeaseReclaims(context.queue, context.reader, self._late)
         self._sessions = sessions
@@ -75,6 +75,9 @@ class QueueSettlements(LeaderPart):
         else:
             result.set_exception(self._error)
         return result
+
+    def note_purge(self, spared_below: int) -> None:
+        self._purged_below = spared_below
 
     def begin_update(
         self, now: Stamp, settings: QueueSettings, own: pb.SettleRequest | None
@@ -182,7 +185,7 @@ class QueueSettlements(LeaderPart):
             update.lease_total_ms_max = settings.lease_total_ms_max
         if batch.undelivered:
             update.undelivered = tuple(batch.undelivered)
-            update.purged_below = self.purged_below
+            update.purged_below = self._purged_below
         update.interrupted = tuple(batch.interrupted)
         if batch.reclaimed:
             update.reclaimed = self.reclaims.column(batch.reclaimed, backlog.key_order)

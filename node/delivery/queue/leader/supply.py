@@ -52,7 +52,7 @@ class SupplyReporter(LeaderPart):
         super().__init__(context)
         self.current = Supply(is_partial=True)
         self.watchers: dict[SupplyWatcher, None] = {}
-        self.pulls: set[AttachedConsumer] = set()  # being served now
+        self._pulls: set[AttachedConsumer] = set()  # being served now
         self._report = pb.SupplyReport()
         # As last reported: the records' priority, the lowest consumer priority that is served, and
         # the session of the single active consumer. A change of any of them is always reported.
@@ -75,11 +75,20 @@ class SupplyReporter(LeaderPart):
     def is_taken(self) -> bool:
         """Returns whether the pulls being served have credit for the whole reported supply."""
         records = min(self.current.records, self._report.records)
-        return sum(pull.records_left for pull in self.pulls) >= records
+        return sum(pull.records_left for pull in self._pulls) >= records
 
     def watch(self, watcher: SupplyWatcher) -> None:
         self.watchers[watcher] = None
         watcher(self._report)
+
+    def unwatch(self, watcher: SupplyWatcher) -> None:
+        self.watchers.pop(watcher, None)
+
+    def add_pull(self, pull: AttachedConsumer) -> None:
+        self._pulls.add(pull)
+
+    def remove_pull(self, pull: AttachedConsumer) -> None:
+        self._pulls.remove(pull)
 
     async def next_update(self) -> None:
         self._updated.clear()
@@ -103,7 +112,7 @@ class SupplyReporter(LeaderPart):
         try:
             await wait_at_most(timeout_s, found.wait())
         finally:
-            self.watchers.pop(watcher, None)
+            self.unwatch(watcher)
 
     async def wait_for_records(
         self, timeout_s: float, count_records: CountRecords, *, since_ms: int, records: int
@@ -127,7 +136,7 @@ class SupplyReporter(LeaderPart):
             self._waits.remove(wait)
             if not self._waits:
                 self._store.listeners.remove(self.review_soon)
-                self.watchers.pop(self.review_soon, None)
+                self.unwatch(self.review_soon)
 
     def review_soon(self, _report: object = None) -> None:
         """Schedules one review. It ignores its argument, which lets it serve as a watcher."""

@@ -10,7 +10,7 @@ Lingering lets an update share the Raft round of the next Append.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from node.base.background.timing import Timer
 
@@ -24,17 +24,34 @@ class UpdateRequests:
         self.pending: OrderedDict[int, None] = OrderedDict()
         self.lingering: dict[int, None] = {}
         self.acks_only: set[int] = set()  # queues that have asked for nothing but a deferred update
-        self.linger_timer = Timer()
+        self._linger_timer = Timer()
 
     def add_pending(self, number: int) -> None:
         self.acks_only.discard(number)
         self.pending[number] = None
 
+    def add_for_all(self, numbers: Iterable[int]) -> None:
+        """Makes these queues pending, and gives every queue a full update."""
+        self.acks_only.clear()
+        self.pending.update(dict.fromkeys(numbers))
+
+    def repeat(self, number: int) -> None:
+        """Makes a queue pending whose update has left work undone."""
+        self.pending[number] = None
+
+    def pop(self) -> int:
+        """Removes and returns the queue that has been pending for the longest."""
+        number, _ = self.pending.popitem(last=False)
+        return number
+
+    def note_built(self, number: int) -> None:
+        self.acks_only.discard(number)
+
     def add_lingering(self, number: int, on_timeout: Callable[[], None]) -> None:
         self.acks_only.discard(number)
         self.lingering[number] = None
-        if self.linger_timer.pending is None:
-            self.linger_timer.start(_LINGER_S, on_timeout)
+        if self._linger_timer.pending is None:
+            self._linger_timer.start(_LINGER_S, on_timeout)
 
     def add_deferred(self, number: int) -> None:
         if number not in self.pending and number not in self.lingering:
@@ -43,6 +60,10 @@ class UpdateRequests:
 
     def stop_lingering(self) -> None:
         """Makes all lingering queues pending."""
-        self.linger_timer.cancel()
+        self._linger_timer.cancel()
         self.pending.update(self.lingering)
+        self.lingering.clear()
+
+    def end(self) -> None:
+        self._linger_timer.cancel()
         self.lingering.clear()

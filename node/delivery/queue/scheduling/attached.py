@@ -10,12 +10,14 @@ record takes it, and that node has not heard of the grant, the credit is *refund
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.receipts import RECEIPT_BYTES_MAX
+from node.delivery.queue.scheduling.lease_ahead import PROMPT_S, PROMPT_STREAK
 from node.delivery.queue.scheduling.reserve import Reserve
 from node.log.read.request import ReceiveLimits
 from node.partition.queues.rows import Lease
@@ -82,8 +84,17 @@ class _Rotation:
 class _Pace:
     """Tracks how promptly a consumer acknowledges."""
 
-    sent_at = 0.0  # the loop time of its latest delivery
-    prompt_acks = 0  # in a row
+    _sent_at = 0.0  # the loop time of its latest delivery
+    _prompt_acks = 0  # in a row
+
+    def note_delivery(self, now: float) -> None:
+        self._sent_at = now
+
+    def note_ack(self, now: float, *, is_leased_ahead: bool) -> bool:
+        """Returns whether the consumer is prompt, so that only Raft rounds keep its rate low."""
+        is_prompt = not is_leased_ahead and now < self._sent_at + PROMPT_S
+        self._prompt_acks = self._prompt_acks + 1 if is_prompt else 0
+        return self._prompt_acks >= PROMPT_STREAK
 
 
 def limits_of(session: pb.OpenConsumer) -> ReceiveLimits:
@@ -245,6 +256,12 @@ class AttachedConsumer(ConsumerProfile):
         self.credit_changed(self)
         self._wake()
 
+    def set_weight(self, consumers: int) -> None:
+        self.rotation.weight = max(1, consumers)
+
+    def use_reserve(self, reserve: Reserve | None) -> None:
+        self.reserve = reserve
+
     def renew(self, index: int, records: int) -> None:
         """Makes the credit of records that the entry at `index` acknowledges available at once."""
         state = self._state
@@ -366,12 +383,33 @@ class AttachedConsumer(ConsumerProfile):
         self._report()
         self.credit_changed(self)
 
+    def take_volunteering(self) -> bool:
+        """Returns whether the consumer has asked for a suspect since the last call."""
+        volunteers, self.isolation.volunteers = self.isolation.volunteers, False
+        return volunteers
+
     def await_suspect(self, is_ready: bool) -> None:
         """Records whether a suspect is ready, which counts as backlog for this consumer alone."""
         self.isolation.awaits_suspect = is_ready and self.is_active
         self.credit_changed(self)
 
     # --- lifecycle -------------------------------------------------------------------------------
+
+    def report_credit_to(self, credit_changed: Callable[[AttachedConsumer], None]) -> None:
+        self.credit_changed = credit_changed
+
+    @contextmanager
+    def served_as(self, number: int) -> Iterator[None]:
+        """Lets the update that opens its session, with this number, lease it records."""
+        phase = self.phase
+        self.number = number
+        self.phase = SERVED
+        try:
+            yield
+        finally:
+            self.number = 0
+            if self.detached is None:
+                self.phase = phase
 
     def begin_opening(self) -> None:
         if self.phase is NEW:

@@ -132,6 +132,11 @@ class ConsumerSelector:
         consumer.propose(index, records, size)
         self.update(consumer)
 
+    def renew(self, consumer: AttachedConsumer, index: int, records: int) -> None:
+        """Renews the credit of the records that the entry at `index` acknowledges."""
+        consumer.renew(index, records)
+        self.in_flight[consumer] = None
+
     def update(self, consumer: AttachedConsumer) -> None:
         priority = consumer.priority
         if consumer.selector or not consumer.is_active:

@@ -44,10 +44,13 @@ class LeaseAhead:
 
     def __init__(self, acks_per_tick_min: int = _ACKS_PER_TICK_MIN) -> None:
         self.records = 0
-        self.acks = 0  # in this tick, counted by the caller
+        self.acks = 0  # in this tick
         self._acks_before = 0  # in the previous tick
         self._acks_min = acks_per_tick_min
         self._acked_at = -math.inf
+
+    def count_acks(self, acks: int) -> None:
+        self.acks += acks
 
     def forget_lone_ack(self, now: float) -> None:
         """Discards a single acknowledgement after a pause, so that a slow consumer needs no
@@ -81,22 +84,26 @@ class LeaseAhead:
 class WaitingTime:
     """Notices when leased records wait too long, without keeping a time for each.
 
-    The caller counts in `taken` the records that have stopped waiting. They leave in the order of
-    arrival, so one from an earlier tick still waits if fewer were taken than had arrived by then.
+    They leave in the order of arrival, so one from an earlier tick still waits if fewer were taken
+    than had arrived by then.
     """
 
     def __init__(self) -> None:
-        self.taken = 0
+        self._arrived = 0
         self._taken_at_tick = 0
         self._arrived_at_ticks = 0, 0  # the totals of arrivals at the last two ticks
+
+    def count_arrivals(self, records: int) -> None:
+        self._arrived += records
 
     def tick(self, waiting: int) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
         arrived_two_ticks_ago, arrived_last_tick = self._arrived_at_ticks
-        is_overdue = self.taken < arrived_two_ticks_ago
-        is_stuck = self.taken == self._taken_at_tick and self.taken < arrived_last_tick
-        self._arrived_at_ticks = arrived_last_tick, self.taken + waiting
-        self._taken_at_tick = self.taken
+        taken = self._arrived - waiting
+        is_overdue = taken < arrived_two_ticks_ago
+        is_stuck = taken == self._taken_at_tick and taken < arrived_last_tick
+        self._arrived_at_ticks = arrived_last_tick, self._arrived
+        self._taken_at_tick = taken
         return is_overdue or is_stuck
 
 

@@ -24,6 +24,7 @@ _UNANSWERED_MAX = 24  # The Python client stops at 32.
 # The backoff before a consumer is again assumed to send _UNANSWERED_MAX acknowledgements.
 _RETRY_S_MIN = 0.2
 _RETRY_S_MAX = 10.0
+_INHERITED_TICKS = 40  # A consumer has no credit until all of its partitions have a leader.
 _PEAK_KEPT_S = 0.2  # for which an observed depth counts as recent
 
 
@@ -83,7 +84,7 @@ class Reserve:
     def __init__(self, session: int) -> None:
         self.session = session
         self.ahead = LeaseAhead(_ACKS_PER_TICK_MIN)
-        self.waiting_time = WaitingTime()
+        self._waiting_time = WaitingTime()
         self.leases: deque[tuple[int, int]] = deque()  # id, estimated bytes
         self.proposed: dict[int, int] = {}  # estimated bytes by offset
         # Bits by lease: acknowledged records that were replaced before the entry was applied.
@@ -109,15 +110,49 @@ class Reserve:
     def missing(self) -> int:
         return self.size - len(self.leases) - len(self.proposed)
 
-    def tick(self, records_max: int) -> None:
-        """Sizes the reserve for one and a half ticks. It must last while acknowledgements linger
-        and for the Raft round that refills it, but records that wait for two ticks are given
-        back."""
+    def tick(self, records_max: int) -> bool:
+        """Sizes the reserve for one and a half ticks, and returns whether it must be given back.
+
+        It must last while acknowledgements linger and for the Raft round that refills it, but no
+        record may wait for two ticks.
+        """
         acks = self.ahead.acks
         self.ahead.tick(records_max)
         expected_acks = 3 * (acks + self._acks_before) // 4  # 1.5 times the mean of two ticks
         self._size_for_rate = min(expected_acks, 3 * self.ahead.records, records_max)
         self._acks_before = acks
+        self.inherited_ticks = max(0, self.inherited_ticks - 1) if self.leases else 0
+        return self._waiting_time.tick(len(self.leases)) and not self.inherited_ticks
+
+    def commit(self, lease_id: int, offset: int) -> None:
+        """Adds the lease of a proposed record."""
+        self.leases.append((lease_id, self.proposed.pop(offset)))
+        self._waiting_time.count_arrivals(1)
+
+    def forget_proposed(self) -> None:
+        self.proposed.clear()
+
+    def inherit(self, lease_id: int, size: int) -> None:
+        """Adds a lease that an earlier leader may have reserved, ahead of the others."""
+        self.leases.appendleft((lease_id, size))
+        self._waiting_time.count_arrivals(1)
+        self.inherited_ticks = _INHERITED_TICKS
+
+    def pop(self) -> tuple[int, int]:
+        """Removes the oldest lease, and returns its id and its estimated bytes."""
+        return self.leases.popleft()
+
+    def begin_return(self) -> bool:
+        """Stops leasing ahead, and returns whether an update is now needed to release leases."""
+        self.ahead.stop()
+        if self.is_returning or not self.is_in_use:
+            return False
+        self.is_returning = True
+        return True
+
+    def end_return(self) -> None:
+        self.leases.clear()
+        self.is_returning = False
 
     def replace(self, leases: Mapping[int, Lease], settled: Sequence[int]) -> int:
         """Adds acknowledged records to `replaced`, and returns how many are new there.

@@ -193,6 +193,20 @@ class LeaseScheduler:
         """Returns whether a record that was too large for others may fit these limits."""
         return self.plan.capacity > 0 and self.backlog.oversized.has_any_for(limits)
 
+    def classify_all(self) -> None:
+        """Makes the next updates classify all new records, even if no consumer has credit."""
+        self.is_classifying_all = True
+
+    def hold(self, *, groups: bool, records: bool) -> None:
+        """Sets whether new message groups, and all records, wait for the older partitions."""
+        self.groups.are_held = groups
+        self.is_held = records
+
+    def take_wanted(self) -> NotCached | None:
+        """Returns the offloaded records that it has had to do without since the last call."""
+        wanted, self.wanted = self.wanted, None
+        return wanted
+
     def reoffer_oversized(self) -> None:
         self.backlog.oversized.clear()
         if self.backlog.groups is not None:

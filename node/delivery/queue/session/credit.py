@@ -90,8 +90,7 @@ class CreditAllocator:
     def set_window(self, records: int, size: int = 0, *, leaving: int = 0) -> None:
         """Changes the window. `leaving` is the part of a reduction that settlements will cover."""
         self.leaving += leaving
-        self.window.records = records
-        self.window.size = size or self.window.size
+        self.window.resize(records, size)
         self.rebalance()
 
     def fill(self) -> None:

@@ -46,14 +46,10 @@ class SessionHeartbeats:
             return
         now = self._now()
         silent_s = now - liveness.heard_at
-        liveness.heard_at = now
+        liveness.hear(now)
         silent_s_max = self._urgent_after_s if liveness.keys else 2 * HEARTBEAT_S
         if silent_s > silent_s_max:
             self._forward()
-
-    def invalidate_keys(self) -> None:
-        """Makes the node's next heartbeat ask again which timeouts it renews for this session."""
-        self.liveness.keys = None
 
     def _find_keys(self) -> TimeoutKeys | None:
         """Returns each partition's leader with the key of the session's timeout there, or None

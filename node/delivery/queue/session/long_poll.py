@@ -39,7 +39,7 @@ class LongPoll:
     registrar: PollRegistrar | None
 
     def __post_init__(self) -> None:
-        self.registered_at: int | None = None  # the partition whose leader may know it
+        self._registered_at: int | None = None  # the partition whose leader may know it
         self.session_id = self.request.consumer.session_id
         self.priority = 0
         self.is_selective = bool(self.request.consumer.selector)
@@ -74,7 +74,13 @@ class LongPoll:
     def withdraw(self) -> bool:
         """Ends the registration, after the poll's last attempt. Returns False if a leader may keep
         leases for it."""
-        return self.registrar is None or self.registrar.withdraw(self)
+        if self.registrar is None or self._registered_at is None:
+            return True
+        partition, self._registered_at = self._registered_at, None
+        return self.registrar.withdraw(self.session_id, partition)
+
+    def note_registered(self, partition: int) -> None:
+        self._registered_at = partition
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         """Accepts the pool's offer, and returns how many records it claims."""
@@ -96,8 +102,8 @@ class LongPoll:
         might not get to release them."""
         self._may_wait = False
         self._woken.set()
-        if self.registered_at is not None:
-            self.wake(self.registered_at, is_offered=True)
+        if self._registered_at is not None:
+            self.wake(self._registered_at, is_offered=True)
 
     async def next_partition(self, until: float) -> tuple[int, bool] | None:
         """Returns a partition and whether the pool offered it, or None at loop time `until`."""
@@ -150,14 +156,10 @@ class PollRegistrar:
         self._registered[partition].pop(poll, None)
         self._fill(partition)
 
-    def withdraw(self, poll: LongPoll) -> bool:
+    def withdraw(self, session_id: str, partition: int) -> bool:
         """Asks the leader to release uncollected leases. Returns False if it cannot be reached."""
-        partition = poll.registered_at
-        poll.registered_at = None
-        if partition is None:
-            return True
         if partition in self._reporting:
-            self._send(pb.ParkPull(partition=partition, withdrawn_session_id=poll.session_id))
+            self._send(pb.ParkPull(partition=partition, withdrawn_session_id=session_id))
         return partition in self._reporting
 
     def served(self, partition: int, session_id: str) -> None:
@@ -181,6 +183,6 @@ class PollRegistrar:
             wait_s = until - asyncio.get_running_loop().time()
             if wait_s >= _WAIT_S_MIN:
                 registered[poll] = None
-                poll.registered_at = partition
+                poll.note_registered(partition)
                 wait_ms = int(1000 * (wait_s - _MARGIN_S))
                 self._send(pb.ParkPull(partition=partition, pull=poll.request, wait_ms=wait_ms))

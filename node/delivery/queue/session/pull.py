@@ -390,10 +390,7 @@ class PullService:
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        leader.lifetime.pull_count += 1
-        local.pulls.add(request.subscription_id)
-        if leader.idle_mark.is_set:
-            await leader.idle_mark.record_use()
+        await leader.record_pull()
         holds = request.session_id in leader.queue.session_numbers
         if request.HasField("selective") and not holds:
             return await _probe_selectively(leader, request)
@@ -401,11 +398,8 @@ class PullService:
             await _refresh_supply(leader)
             leader.planner.check_store()
         if request.wait_ms and not holds:
-            leader.lifetime.waiting_pulls += 1
-            try:
+            with leader.lifetime.pull_waiting():
                 await leader.supply.wait_for_report(request.wait_ms / 1000)
-            finally:
-                leader.lifetime.waiting_pulls -= 1
         return own.PullLookResponse(
             holds=holds,
             has_records=_has_records(leader),
@@ -457,10 +451,7 @@ class PullService:
         """Attaches the pull as a consumer for as long as it takes to lease it records."""
         session_id = request.consumer.session_id
         _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
-        leader.lifetime.pull_count += 1
-        local.pulls.add(request.consumer.subscription_id)
-        if leader.idle_mark.is_set:
-            await leader.idle_mark.record_use()
+        await leader.record_pull()
         served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
         if not (served or is_repeat or await _may_find_records(leader, request)):
@@ -478,7 +469,7 @@ class PullService:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
                 answer.records_skipped.append(skipped)
         finally:
-            leader.supply.pulls.remove(consumer)
+            leader.supply.remove_pull(consumer)
             leader.sessions.detach(consumer)
         if consumer.detached is not None:
             if consumer.detached.reason == "SESSION_EXPIRED":
@@ -590,9 +581,9 @@ def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsu
     pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
         # Otherwise the pull would miss the newest records of its key.
-        leader.scheduler.is_classifying_all = True
+        leader.scheduler.classify_all()
     leader.attach(pull)
-    leader.supply.pulls.add(pull)
+    leader.supply.add_pull(pull)
     return pull
 
 
@@ -638,19 +629,14 @@ async def _probe_selectively(
             can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.choose_active()
             return can_lease and scan.has_match
 
-        leader.lifetime.waiting_pulls += 1
         leader.wake()
-        try:
+        with leader.lifetime.pull_waiting(), contextlib.suppress(TimeoutError):
             async with asyncio.timeout(request.wait_ms / 1000 or _SEARCH_S):
                 while not leader.has_ended:
                     await leader.supply.next_update()
                     is_over = scan.has_match or targeting.is_exhausted(scan)
                     if has_records() or (is_over and not request.wait_ms):
                         break
-        except TimeoutError:
-            pass
-        finally:
-            leader.lifetime.waiting_pulls -= 1
         leader.planner.check_store()
         head = scan.matches.head()
         return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)

@@ -244,7 +244,7 @@ class QueueSession:
         return ServedPartition(partition, self._topic.group_ids[partition], lease_id)
 
     def _start_attaching(self, served: ServedPartition, delay_s: float = 0) -> None:
-        self.heartbeats.invalidate_keys()
+        self.heartbeats.liveness.invalidate_keys()
         self._tasks.start(self._attach(served, delay_s), name=f"attach {served.partition}")
 
     async def _attach(self, served: ServedPartition, delay_s: float) -> None:

@@ -55,15 +55,8 @@ class DemandPools:
             self._feeds[subscription_id] = feed
             self._by_first_group.setdefault(topic.group_ids[0], {})[feed] = None
         feed.add(topic, partitions)
-        if not feed.users:
-            feed.changed.set()  # This keeps an unused feed from ending.
-        feed.users += 1
-        try:
+        with feed.in_use():
             yield feed.pool
-        finally:
-            feed.users -= 1
-            if not feed.users:
-                feed.changed.set()
 
     def registrar(self, subscription_id: str) -> PollRegistrar:
         """Returns the registrar of a pool that the caller has joined."""
@@ -75,13 +68,7 @@ class DemandPools:
         One poll per interval probes anyway, because reports leave out oversized records.
         """
         feed = self._feeds.get(subscription_id)
-        now = asyncio.get_running_loop().time()
-        if feed is None or not feed.pool.is_drained(partitions):
-            return True
-        is_due = now >= feed.next_probe_at
-        if is_due:
-            feed.next_probe_at = now + _PROBE_S
-        return is_due
+        return feed is None or not feed.pool.is_drained(partitions) or feed.take_probe()
 
     async def _run(self, topic: Topic, feed: _SupplyFeed) -> None:
         async with TaskGroup("supply") as links:
@@ -121,14 +108,34 @@ class _SupplyFeed:
         self.pool = DemandPool(self._start_claim_timer)
         self.registrar = PollRegistrar(self.pool.reporting, self._send_registration)
         self.partitions: dict[int, int] = {}  # partition numbers by Raft group id
-        self.users = 0  # callers that are inside `DemandPools.join`
-        self.next_probe_at = 0.0  # loop time
+        self._users = 0  # callers that are inside `in_use`
+        self._next_probe_at = 0.0  # loop time
         self.changed = asyncio.Event()
         self._pools = pools
         self.subscription_id = subscription_id
         self._watched: dict[int, Leadership] = {}  # by partition
         self._links: dict[int, NodeLink] = {}  # by node
         self._claim_timer = Timer()
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        if not self._users:
+            self.changed.set()  # This keeps an unused feed from ending.
+        self._users += 1
+        try:
+            yield
+        finally:
+            self._users -= 1
+            if not self._users:
+                self.changed.set()
+
+    def take_probe(self) -> bool:
+        """Returns True once in each interval."""
+        now = asyncio.get_running_loop().time()
+        is_due = now >= self._next_probe_at
+        if is_due:
+            self._next_probe_at = now + _PROBE_S
+        return is_due
 
     def add(self, topic: Topic, partitions: Sequence[int]) -> None:
         for partition in partitions:
@@ -150,8 +157,8 @@ class _SupplyFeed:
                 for group_id, partition in self.partitions.items():
                     self._watch(group_id, partition, links)
                 await asyncio.sleep(QUICK_RETRY_S)  # A link that fails at once must not spin.
-                await wait_at_most(None if self.users else _LINGER_S, self.changed.wait())
-                if not (self.users or self.changed.is_set()):
+                await wait_at_most(None if self._users else _LINGER_S, self.changed.wait())
+                if not (self._users or self.changed.is_set()):
                     return
         finally:
             self._claim_timer.cancel()
@@ -204,7 +211,7 @@ class _SupplyFeed:
         if self._leads(link, partition):
             del self._watched[partition]
             self.pool.leader_lost(partition)
-            if self.users:
+            if self._users:
                 self.changed.set()
 
     def _start_claim_timer(self) -> None:

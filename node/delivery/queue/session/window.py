@@ -94,6 +94,11 @@ class CreditWindow:
     def may_be_exceeded(self) -> bool:
         return bool(self._unreported) or self.free_records < 0 or self._held_size > self.size
 
+    def resize(self, records: int, size: int) -> None:
+        """Changes the window. A `size` of 0 keeps the limit on bytes."""
+        self.records = records
+        self.size = size or self.size
+
     def update(self, state: pb.ConsumerState) -> int:
         """Applies a leader's report, and returns how many records were settled since its last."""
         credit = self.credits.get(state.partition)
