@@ -39,7 +39,12 @@ from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.delivery.service import ConsumeService
 from node.messaging.transactions.inspection import Found
 from node.messaging.transactions.service import TransactionService
-from node.messaging.transactions.steps import TIMEOUT_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from node.messaging.transactions.steps import (
+    TIMEOUT_MS,
+    TIMEOUT_MS_MAX,
+    TIMEOUT_MS_MIN,
+    commit_with_retries,
+)
 from node.messaging.transactions.work import PlannedBatch
 from node.store.metadata.objects.schedule_sessions import CREATING_PREFIX
 from quorumq.v1 import transactions_pb2 as pb
@@ -177,31 +182,16 @@ class TransactionApi:
         step.number = number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
         caller = session_caller(step.session, context)
-        is_in_doubt = False
         transact = self._service.steps.transact
         user = context.restricted_user
         run = partial(
             transact, caller, step, messages, deadline, drops_refused=True, planned=planned
         )
-        while True:
-            try:
-                response = await (self._charged(user, step, messages, run) if user else run())
-            except RequestRefused as refused:
-                error = refused.error
-                if refused.reason == "TRANSACTION_ABORTED":
-                    raise
-                is_in_doubt |= not error.outcome_known
-                may_retry = error.retriable and refused.reason != "NODE_DRAINING"
-                if not (may_retry and deadline.left_s()):
-                    if is_in_doubt:
-                        raise RequestRefused("OUTCOME_UNKNOWN", error.message) from None
-                    raise
-                await asyncio.sleep(QUICK_RETRY_S)
-            else:
-                # A session can be reused once its commit has reached all partitions.
-                if response.state == pb.TRANSACTION_STATE_COMMITTED and not own_session:
-                    self._idle_sessions.append((session, step.number))
-                return
+        attempt = partial(self._charged, user, step, messages, run) if user else run
+        response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
+        # A session can be reused once its commit has reached all partitions.
+        if response.state == pb.TRANSACTION_STATE_COMMITTED and not own_session:
+            self._idle_sessions.append((session, step.number))
 
     async def _charged(
         self,

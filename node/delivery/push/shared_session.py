@@ -21,6 +21,7 @@ from typing import Any
 
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
+from node.base.background.timing import wait_until
 from node.base.read_ahead import ReadAheadBudget
 from node.base.rpc.errors import RequestRefused
 from node.delivery.push.holdings import Action, PartitionHoldings
@@ -154,9 +155,7 @@ class SharedSession:
         return self._until_room if self.buffered_bytes > BUFFER_BYTES_MAX else None
 
     async def _until_room(self) -> None:
-        while self.buffered_bytes > BUFFER_BYTES_MAX:
-            self._has_room.clear()
-            await self._has_room.wait()
+        await wait_until(lambda: self.buffered_bytes <= BUFFER_BYTES_MAX, self._has_room)
 
     def read_failures(self, since: float) -> list[RequestRefused]:
         """Returns an error for each partition that has failed to read its next records since that

@@ -15,6 +15,7 @@ from itertools import islice
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
 from node.base.background.coalescer import Coalescer
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.redis_groups.window import (
@@ -104,9 +105,7 @@ class StepProposer:
             if step.force and step.entries.ms:
                 step.entries.offsets[:] = await _offsets(local, leader, step.entries)
         if reads and needs_scheduler(leader):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_REFRESH_S):
-                    await leader.refresh()
+            await wait_at_most(_REFRESH_S, leader.refresh())
         if leader.has_ended or not store.leader_term:
             raise NotLeader("the queue has another leader")
 

@@ -21,7 +21,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.interfaces import CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
-from node.base.background.timing import every
+from node.base.background.timing import every, retry
 from node.base.counters import NodeCounters
 from node.base.work.runners import PacedItems
 from node.log.tiering.agreement import NO_STORE, StoreAgreement
@@ -337,17 +337,13 @@ class TieringService:
 
     async def _check_store(self) -> None:
         """Reports the store until it works, even if no client tries to read any more."""
-        failures = 0
-        while True:
-            try:
-                await self._agreement.check_own()
-            except StoreFailed as error:
-                self._problems.report(_READING, f"offloaded records cannot be read: {error}")
-                failures += 1
-                await asyncio.sleep(retry_pause_s(failures))
-            else:
-                self._problems.clear(_READING)
-                return
+
+        def report(error: StoreFailed, failures: int) -> float:
+            self._problems.report(_READING, f"offloaded records cannot be read: {error}")
+            return retry_pause_s(failures)
+
+        await retry(self._agreement.check_own, on=StoreFailed, pause_s=report)
+        self._problems.clear(_READING)
 
     async def _recheck_damage(self) -> None:
         """Notices when an operator has put an object back."""

@@ -14,7 +14,7 @@ from typing import Any
 from cluster.api import Cluster, RaftRefused
 from cluster.controller.commands import CatalogCommand, Done
 from cluster.tasks import TaskGroup
-from node.base.background.timing import wait_at_most
+from node.base.background.timing import wait_until
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.copying.importer import CommandWriter, Proposer
@@ -173,15 +173,9 @@ async def until(
     if condition():
         return True
     changed = asyncio.Event()
-
-    async def wait() -> None:
-        while not condition():
-            changed.clear()
-            await changed.wait()
-
     listeners.append(changed.set)
     try:
-        await wait_at_most(timeout_s, wait())
+        await wait_until(condition, changed, timeout_s)
     finally:
         listeners.remove(changed.set)
     return bool(condition())

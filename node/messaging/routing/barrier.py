@@ -35,7 +35,7 @@ from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, p
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
 from node.base.background.rounds import SharedRounds
-from node.base.background.timing import QUICK_RETRY_S, poll_until, retry
+from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -124,10 +124,8 @@ class TopologyBarrier:
         if version <= self._spread_version:
             return
         # After this time, every lease is younger than the change, whether or not a leader answers.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_GRANTED_LEASE_S):
-                ask = partial(self._spreads.ask, version)
-                await retry(ask, on=PeerError, pause_s=QUICK_RETRY_S)
+        ask = partial(self._spreads.ask, version)
+        await wait_at_most(_GRANTED_LEASE_S, retry(ask, on=PeerError, pause_s=QUICK_RETRY_S))
         self._spread_version = max(self._spread_version, version)
 
     async def stop(self, *, within_s: float) -> None:

@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from cluster.tasks import TaskGroup
-from node.base.background.timing import QUICK_RETRY_S, wait_at_most
+from node.base.background.timing import QUICK_RETRY_S, retry, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
@@ -230,15 +230,17 @@ class StepRunner:
     ) -> own.CoordinatedTransaction:
         """Sends a report, with retries. The step has had effects, so it fails only with
         OUTCOME_UNKNOWN."""
-        while True:
-            try:
-                return (await self.coordinators.ask(report, deadline)).transaction
-            except RequestRefused as refused:
-                is_retriable = refused.error.retriable
-                if not is_retriable or not deadline.left_s():
-                    text = refused.error.message
-                    raise RequestRefused("OUTCOME_UNKNOWN", text, retriable=is_retriable) from None
-            await asyncio.sleep(QUICK_RETRY_S)
+        ask = partial(self.coordinators.ask, report, deadline)
+        try:
+            reply = await retry(
+                ask, deadline, on=RequestRefused, when=_is_retriable, pause_s=QUICK_RETRY_S
+            )
+        except RequestRefused as refused:
+            error = refused.error
+            raise RequestRefused(
+                "OUTCOME_UNKNOWN", error.message, retriable=error.retriable
+            ) from None
+        return reply.transaction
 
     async def _report_commit(self, report: own.CoordinatorCommand) -> None:
         """Reports a delegated commit. If that fails, the coordinator asks the participant."""
@@ -332,6 +334,31 @@ def _result(
     if failure is not None and failure.error.HasField("limit"):
         error.limit.CopyFrom(failure.error.limit)
     return error
+
+
+async def commit_with_retries(
+    attempt: Callable[[], Awaitable[pb.TransactResponse]], deadline: Deadline, pause_s: float
+) -> pb.TransactResponse:
+    """Repeats a step that holds a whole transaction. Raises RequestRefused, with OUTCOME_UNKNOWN
+    if any attempt may have committed."""
+    is_in_doubt = False
+
+    def may_retry(refused: RequestRefused) -> bool:
+        nonlocal is_in_doubt
+        is_in_doubt |= not refused.error.outcome_known
+        is_final = refused.reason in ("TRANSACTION_ABORTED", "NODE_DRAINING")
+        return refused.error.retriable and not is_final
+
+    try:
+        return await retry(attempt, deadline, on=RequestRefused, when=may_retry, pause_s=pause_s)
+    except RequestRefused as refused:
+        if is_in_doubt and refused.reason != "TRANSACTION_ABORTED":
+            raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
+        raise
+
+
+def _is_retriable(refused: RequestRefused) -> bool:
+    return refused.error.retriable
 
 
 def _response(transaction: own.CoordinatedTransaction) -> pb.TransactResponse:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 
+from node.base.background.timing import wait_until
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import Slots
 from node.protocols.connection.listener import Listener, Port
@@ -34,11 +34,7 @@ class ActiveRequests:
 
     async def fall_quiet(self, within_s: float) -> None:
         """Returns when no request is in progress, or when the time is up."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                while self._count:
-                    self._has_finished_one.clear()
-                    await self._has_finished_one.wait()
+        await wait_until(lambda: not self._count, self._has_finished_one, within_s)
 
 
 class HttpServer:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from kafka.protocol.metadata import ApiVersionsRequest, ApiVersionsResponse
@@ -16,6 +15,7 @@ from kafka.protocol.sasl import (
 )
 
 from node.api.auth.failed_logins import FailedAtLimit
+from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.protocols.connection.login import SASL_MECHANISMS, Login
 from node.protocols.connection.server import ProtocolServer
@@ -96,9 +96,7 @@ class SaslRequests:
         try:
             return await self._login.step(self.mechanism, message)
         except FailedAtLimit:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REFUSAL_DELAY_S):
-                    await self._closing.wait()
+            await wait_at_most(REFUSAL_DELAY_S, self._closing.wait())
             raise
 
     def stop_delaying(self) -> None:

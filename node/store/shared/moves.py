@@ -31,7 +31,7 @@ from cluster.interfaces import (
 )
 from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
-from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_until
+from node.base.background.timing import RETRY_S, SLOW_RETRY_S, backoff_s, poll_until, retry
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.shared.commands import FinishMove
 from node.store.metadata.shared.model import slot_of_instance
@@ -179,12 +179,13 @@ class Moves:
 
         A leader of the new group has committed an entry, so a majority has the copy on disk.
         """
-        while local.raft.is_leader and (topic := self._moving_topic(local.topic)):
-            with suppress(ControllerUnavailable):
+
+        async def propose() -> None:
+            if local.raft.is_leader and (topic := self._moving_topic(local.topic)):
                 await self._cluster.controller.propose(FinishMove(topic_id=topic.topic_id))
                 logger.info("topic %s has moved to a group of its own", topic.name)
-                return
-            await asyncio.sleep(SLOW_RETRY_S)
+
+        await retry(propose, on=ControllerUnavailable, pause_s=SLOW_RETRY_S)
 
 
 class Seed:

@@ -26,7 +26,7 @@ from functools import partial
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
-from node.base.background.timing import QUICK_RETRY_S, Cancellable
+from node.base.background.timing import QUICK_RETRY_S, Cancellable, retry
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.store.metadata.partition_router import PartitionOperation, PartitionRouter
@@ -299,22 +299,20 @@ class NodeLease:
             elif (claim := self._claims.get(change.serial)) is not None:
                 claim._state = _State.WAITING
                 request.changes.append(change)
-        while request.changes and not self.has_ended:
-            try:
-                response = await self._router.ask(
-                    self._group_id, self._operations.change, request, Deadline(_CHANGE_TIMEOUT_S)
-                )
-            except RequestRefused:
-                await asyncio.sleep(QUICK_RETRY_S)
-                continue
-            for serial in response.denied:
-                text = "the client id belongs to another user"
-                self._answer(serial, RequestRefused("PERMISSION_DENIED", text))
-            for serial in response.refused:
-                self._answer(
-                    serial, RequestRefused("QUOTA", "there is no room for so large a will")
-                )
+        await retry(partial(self._change, request), on=RequestRefused, pause_s=QUICK_RETRY_S)
+
+    async def _change(self, request: pb.MqttClaimChanges) -> None:
+        if not request.changes or self.has_ended:
             return
+        deadline = Deadline(_CHANGE_TIMEOUT_S)
+        response = await self._router.ask(
+            self._group_id, self._operations.change, request, deadline
+        )
+        for serial in response.denied:
+            text = "the client id belongs to another user"
+            self._answer(serial, RequestRefused("PERMISSION_DENIED", text))
+        for serial in response.refused:
+            self._answer(serial, RequestRefused("QUOTA", "there is no room for so large a will"))
 
 
 def _superseded() -> RequestRefused:

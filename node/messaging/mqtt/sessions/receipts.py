@@ -30,7 +30,7 @@ from node.messaging.mqtt.sessions.writer import ProgressWriter
 from node.messaging.routing.copies import CopySender, RoutedMessage
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.transactions.coordinators import Caller
-from node.messaging.transactions.steps import StepRunner
+from node.messaging.transactions.steps import StepRunner, commit_with_retries
 from node.messaging.transactions.work import PlannedBatch
 from node.partition.commands import TransactionRef
 from node.partition.coordinator.rows import session_key
@@ -113,26 +113,11 @@ class ReceiptStore:
             timeout_ms=int(2 * _TIMEOUT_S * 1000),
         )
         caller = Caller(session_key(_PRINCIPAL, row))
-        is_in_doubt = False
-        while True:
-            try:
-                response = await self._steps.transact(
-                    caller, step, messages, deadline, drops_refused=True, planned=[receipt_batch]
-                )
-            except RequestRefused as refused:
-                if refused.reason == "TRANSACTION_ABORTED":
-                    raise
-                is_in_doubt |= not refused.error.outcome_known
-                may_retry = refused.error.retriable and refused.reason != "NODE_DRAINING"
-                if not (may_retry and deadline.left_s()):
-                    if is_in_doubt:
-                        raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from None
-                    raise
-                await asyncio.sleep(RETRY_S)
-            else:
-                if response.state == transactions.TRANSACTION_STATE_COMMITTED:
-                    self._idle_rows.append((row, step.number))
-                return
+        transact = partial(self._steps.transact, drops_refused=True, planned=[receipt_batch])
+        attempt = partial(transact, caller, step, messages, deadline)
+        response = await commit_with_retries(attempt, deadline, RETRY_S)
+        if response.state == transactions.TRANSACTION_STATE_COMMITTED:
+            self._idle_rows.append((row, step.number))
 
     def _new_row(self) -> str:
         return f"{self._random.randrange(0, 1 << 128):032x}"

@@ -14,7 +14,8 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.exchanges.publishing import PATIENCE_S
 from node.api.queues.named_queues import QueueOwner
-from node.base.background.timing import RETRY_S
+from node.base.background.timing import RETRY_S, retry
+from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.errors import error_of
 
@@ -42,16 +43,18 @@ class ClientParts:
 
     async def retrying(self, call: Callable[[RequestContext], Awaitable[T]]) -> T:
         """Repeats an idempotent call during an election, since these clients would not."""
-        loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + PATIENCE_S
-        while True:
-            try:
-                return await call(self.new_context())
-            except RequestRefused as refused:
-                is_over = loop.time() > give_up_at or self.owner.is_closed
-                if is_over or not refused.is_temporary or refused.reason == "NODE_DRAINING":
-                    raise
-                await asyncio.sleep(max(RETRY_S, refused.error.retry_after_ms / 1000))
+
+        def may_retry(refused: RequestRefused) -> bool:
+            is_over = self.owner.is_closed or refused.reason == "NODE_DRAINING"
+            return refused.is_temporary and not is_over
+
+        return await retry(
+            lambda: call(self.new_context()),
+            Deadline(PATIENCE_S),
+            on=RequestRefused,
+            when=may_retry,
+            pause_s=lambda refused, _: max(RETRY_S, refused.error.retry_after_ms / 1000),
+        )
 
     async def pages(
         self, list_page: Callable[[Any, RequestContext], Awaitable[T]], request: Any
