@@ -19,6 +19,7 @@ from typing import Any
 
 from node.base.records.compression import decompressed
 from node.delivery.push.source import DELIVERY_FAILED, Disposition, SourcedMessage
+from node.delivery.queue.leader.settle_calls import add_release
 from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -169,11 +170,7 @@ class PartitionHoldings:
         return messages, lease.record_bytes
 
     def next_request(self, subscription_id: str) -> own.SettleRequest:
-        """Moves unsent settlements into `in_flight`, in the form in which the leader takes them.
-
-        `settled` and `returned` are flat lists of integers. An entry of `returned` has five, ending
-        with a flag for a failed attempt and a zero for no delay. `undelivered` has their indexes.
-        """
+        """Moves unsent settlements into `in_flight`, in the columns of leader/settle_calls.py."""
         records = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
         request = self.in_flight = own.SettleRequest(subscription_id=subscription_id)
         entries = [self.unsent.popleft() for _ in range(records)]
@@ -182,11 +179,12 @@ class PartitionHoldings:
                 count = last - first + 1
                 if action is Disposition.ACKNOWLEDGE:
                     request.settled.extend((lease_id, first, count))
-                elif action in (Disposition.REQUEUE, Disposition.RETURN, DELIVERY_FAILED):
-                    if action is Disposition.RETURN:
-                        request.undelivered.append(len(request.returned) // 5)
-                    has_failed = int(action == DELIVERY_FAILED)
-                    request.returned.extend((lease_id, first, count, has_failed, 0))
+                elif action is Disposition.RETURN:
+                    add_release(request, lease_id, first, count, is_undelivered=True)
+                elif action in (Disposition.REQUEUE, DELIVERY_FAILED):
+                    add_release(
+                        request, lease_id, first, count, has_failed=action == DELIVERY_FAILED
+                    )
                 else:
                     reason, headers = action if isinstance(action, tuple) else ("", b"")
                     request.given_up.add(

@@ -17,6 +17,7 @@ from node.base.background.timing import Timer
 from node.base.background.weak import weakly
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import is_only_partition
+from node.delivery.queue.leader.settle_calls import add_release
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.lease_ahead import (
     may_lease_ahead,
@@ -249,15 +250,13 @@ class LeaseReserves(LeaderPart):
         for session in closing:
             self.give_back(session)
         self._releasing = [one for one in self._reserves.values() if one.is_returning]
-        returned: list[int] = []
+        request = pb.SettleRequest()
         for reserve in self._releasing:
             for lease_id, _ in reserve.leases:
                 if (lease := self._queue.leases.get(lease_id)) is not None:
                     offset = lease.base_offset + first_bit(lease.bits)
-                    returned += (lease_id, offset, 1, 0, 0)  # one record, no failure, no delay
-        if not returned:
-            return None
-        return pb.SettleRequest(returned=returned, undelivered=range(len(returned) // 5))
+                    add_release(request, lease_id, offset, 1, is_undelivered=True)
+        return request if request.returned else None
 
     def _is_contested(self) -> bool:
         """Returns whether other records or other consumers must be served first.

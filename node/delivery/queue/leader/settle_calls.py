@@ -25,14 +25,15 @@ from node.v1 import consume_pb2 as pb
 
 # The number of values in one entry of each column.
 _SETTLED_WIDTH = 3
-_RETURNED_WIDTH = 5
-_EXTENDED_WIDTH = 2
-_RANGE_WIDTH = 3
+RETURNED_WIDTH = 5
+EXTENDED_WIDTH = 2
+RANGE_WIDTH = 3
 # Positions in an entry. `column[position::width]` has that value of every entry.
 _LEASE_ID = 0
 _DURATION = 1
 _COUNT = 2
-_HAS_FAILED = 3
+HAS_FAILED = 3
+DELAY = 4
 
 
 class AckTerms(NamedTuple):
@@ -57,9 +58,9 @@ class SettleCall:
         request = self.request
         self.counts = (
             len(request.settled) // _SETTLED_WIDTH,
-            len(request.returned) // _RETURNED_WIDTH,
+            len(request.returned) // RETURNED_WIDTH,
             len(request.given_up),
-            len(request.extended) // _EXTENDED_WIDTH,
+            len(request.extended) // EXTENDED_WIDTH,
         )
 
     @property
@@ -71,7 +72,7 @@ class SettleCall:
             return 0 in request.settled[_COUNT::_SETTLED_WIDTH]
         is_in_columns = (
             0 in request.settled[_COUNT::_SETTLED_WIDTH]
-            or 0 in request.returned[_COUNT::_RETURNED_WIDTH]
+            or 0 in request.returned[_COUNT::RETURNED_WIDTH]
         )
         return is_in_columns or any(not give_up.count for give_up in request.given_up)
 
@@ -80,7 +81,7 @@ class SettleCall:
         given_up = (give_up.lease_id for give_up in request.given_up)
         return {
             *request.settled[_LEASE_ID::_SETTLED_WIDTH],
-            *request.returned[_LEASE_ID::_RETURNED_WIDTH],
+            *request.returned[_LEASE_ID::RETURNED_WIDTH],
             *given_up,
         }
 
@@ -125,16 +126,14 @@ class SettlementBatch:
 
     def add(self, request: pb.SettleRequest) -> None:
         """Appends the request's columns, and renumbers the references to their entries."""
-        returned_before = len(self.returned) // _RETURNED_WIDTH
+        returned_before = len(self.returned) // RETURNED_WIDTH
         self.settled += request.settled[:]  # A slice is much faster than iterating.
         if request.returned:
             self.returned += request.returned
             self.reasons += [(returned_before + one.entry, one.reason) for one in request.reasons]
             self.undelivered += [returned_before + entry for entry in request.undelivered]
             if request.is_interrupted:
-                failures = enumerate(
-                    request.returned[_HAS_FAILED::_RETURNED_WIDTH], returned_before
-                )
+                failures = enumerate(request.returned[HAS_FAILED::RETURNED_WIDTH], returned_before)
                 self.interrupted += [entry for entry, has_failed in failures if not has_failed]
         for give_up in request.given_up[:]:
             self.given_up.append(
@@ -144,13 +143,13 @@ class SettlementBatch:
             )
         if request.extended_ranges:
             ranges = list(request.extended_ranges)
-            ranges[::_RANGE_WIDTH] = [
-                len(self.extended) // _EXTENDED_WIDTH + entry for entry in ranges[::_RANGE_WIDTH]
+            ranges[::RANGE_WIDTH] = [
+                len(self.extended) // EXTENDED_WIDTH + entry for entry in ranges[::RANGE_WIDTH]
             ]
             self.extended_ranges += ranges
         if request.reclaims:
             self.reclaims += [
-                len(self.extended) // _EXTENDED_WIDTH + entry for entry in request.reclaims
+                len(self.extended) // EXTENDED_WIDTH + entry for entry in request.reclaims
             ]
         self.extended += request.extended[:]
 
@@ -158,19 +157,42 @@ class SettlementBatch:
     def requeues(self) -> bool:
         """Whether records may leave their leases without being acknowledged."""
         return bool(
-            self.returned
-            or self.given_up
-            or EXPIRE_NOW in self.extended[_DURATION::_EXTENDED_WIDTH]
+            self.returned or self.given_up or EXPIRE_NOW in self.extended[_DURATION::EXTENDED_WIDTH]
         )
 
     def leases(self) -> set[int]:
         given_up = (give_up.lease_id for give_up in self.given_up)
         return {
             *self.settled[_LEASE_ID::_SETTLED_WIDTH],
-            *self.returned[_LEASE_ID::_RETURNED_WIDTH],
+            *self.returned[_LEASE_ID::RETURNED_WIDTH],
             *given_up,
-            *self.extended[_LEASE_ID::_EXTENDED_WIDTH],
+            *self.extended[_LEASE_ID::EXTENDED_WIDTH],
         }
+
+
+def add_release(
+    request: pb.SettleRequest,
+    lease_id: int,
+    first: int,
+    count: int,
+    *,
+    has_failed: bool = False,
+    is_undelivered: bool = False,
+) -> None:
+    """Adds an entry to `returned` that leaves the delay to the queue."""
+    if is_undelivered:
+        request.undelivered.append(len(request.returned) // RETURNED_WIDTH)
+    request.returned.extend((lease_id, first, count, int(has_failed), 0))
+
+
+def add_extension(
+    request: pb.SettleRequest, lease_id: int, lease_ms: int, ranges: Iterable[tuple[int, int]]
+) -> None:
+    """Extends these ranges, each a first offset and a count, or without any the whole lease."""
+    entry = len(request.extended) // EXTENDED_WIDTH
+    for first, count in ranges:
+        request.extended_ranges.extend((entry, first, count))
+    request.extended.extend((lease_id, lease_ms))
 
 
 def release_request(
@@ -180,7 +202,7 @@ def release_request(
     counted, and if their consumer was interrupted, no failed attempt."""
     # Each entry covers the whole lease, with neither a failed attempt nor a delay.
     returned = [value for lease_id in lease_ids for value in (lease_id, 0, 0, 0, 0)]
-    undelivered = range(len(returned) // _RETURNED_WIDTH if is_undelivered else 0)
+    undelivered = range(len(returned) // RETURNED_WIDTH if is_undelivered else 0)
     return pb.SettleRequest(
         returned=returned, undelivered=undelivered, is_interrupted=is_interrupted
     )

@@ -15,7 +15,15 @@ from node.base.background.timing import Timer
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.late_settlements import LateSettlements, LeaseReclaims
 from node.delivery.queue.leader.sessions import QueueSessions
-from node.delivery.queue.leader.settle_calls import SettleCall, SettlementBatch
+from node.delivery.queue.leader.settle_calls import (
+    DELAY,
+    EXTENDED_WIDTH,
+    HAS_FAILED,
+    RANGE_WIDTH,
+    RETURNED_WIDTH,
+    SettleCall,
+    SettlementBatch,
+)
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.commands import Stamp
 from node.partition.queues.update import EXPIRE_NOW, QueueUpdate
@@ -28,12 +36,6 @@ _JITTER_PERCENT = 20  # Records that failed together are not all retried togethe
 _ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
 _COLUMNS = 4  # settled, returned, given up and extended, as in `SettleCall.counts`
 _RETURNED_COLUMN = 1
-# An entry of `returned` is a lease id, a first offset, a count, a failure flag and a delay.
-_RETURNED_WIDTH = 5
-_FAILED_FIELD = 3
-_DELAY_FIELD = 4
-_EXTENDED_WIDTH = 2  # a lease id and a duration
-_EXTENDED_RANGE_WIDTH = 3
 
 LINGER_S = 0.002
 _BUSY_S = 0.05  # a session that acknowledged this recently will probably do so again soon
@@ -95,7 +97,7 @@ class QueueSettlements(LeaderPart):
         batch = SettlementBatch.of(self._in_flight)
         if own is not None:
             batch.add(own)
-        self._own_releases = 0 if own is None else len(own.returned) // _RETURNED_WIDTH
+        self._own_releases = 0 if own is None else len(own.returned) // RETURNED_WIDTH
         if batch.returned:
             self._set_due_times(batch, now, settings)
         if batch.extended and settings.ack_timeout_ms:
@@ -128,14 +130,14 @@ class QueueSettlements(LeaderPart):
                     break
                 leases |= named
             settlements += sum(call.counts)
-            settlements += len(call.request.extended_ranges) // _EXTENDED_RANGE_WIDTH
+            settlements += len(call.request.extended_ranges) // RANGE_WIDTH
             count += 1
         return count
 
     def _shorten_extensions(self, extended: list[int], now: Stamp, settings: QueueSettings) -> None:
         """Lets a lease last until the acknowledgement timeout, instead of refusing to extend it."""
-        for at in range(0, len(extended), _EXTENDED_WIDTH):
-            lease_id, lease_ms = extended[at : at + _EXTENDED_WIDTH]
+        for at in range(0, len(extended), EXTENDED_WIDTH):
+            lease_id, lease_ms = extended[at : at + EXTENDED_WIDTH]
             if (lease := self._queue.leases.get(lease_id)) is not None:
                 held_ms = now.wall_time_ms - (lease.history.delivered_at_ms or now.wall_time_ms)
                 left_ms = settings.ack_timeout_ms - held_ms
@@ -149,11 +151,11 @@ class QueueSettlements(LeaderPart):
         releases_fail = settings.delays_every_retry and settings.count_every_delivery
         # Even then, these entries do not count as failures.
         spared = {*batch.undelivered, *batch.interrupted} if releases_fail else set()
-        for at in range(0, len(returned), _RETURNED_WIDTH):
+        for at in range(0, len(returned), RETURNED_WIDTH):
             lease_id = returned[at]
-            has_failed = returned[at + _FAILED_FIELD]
-            delay = returned[at + _DELAY_FIELD]
-            if releases_fail and at // _RETURNED_WIDTH not in spared:
+            has_failed = returned[at + HAS_FAILED]
+            delay = returned[at + DELAY]
+            if releases_fail and at // RETURNED_WIDTH not in spared:
                 has_failed = True
             delay_ms = delay - 1  # A request adds 1, so that 0 can ask for the backoff.
             if not delay:
@@ -162,7 +164,7 @@ class QueueSettlements(LeaderPart):
                 delay_ms -= delay_ms * self._random.randrange(0, _JITTER_PERCENT + 1) // 100
             step_ms = max(1, delay_ms // _ROUNDING_DIVISOR)
             due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms  # rounded up
-            returned[at + _DELAY_FIELD] = due_at_ms if delay_ms else 0
+            returned[at + DELAY] = due_at_ms if delay_ms else 0
 
     def add_to(
         self,

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.base.work.steps import Steps
+from node.delivery.queue.leader.settle_calls import add_extension, add_release
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 
@@ -153,20 +154,14 @@ def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[o
     """Builds the request that settles these ranges, in the columns of leader/settle_calls.py.
     `lease_ms` is the duration of renewals."""
     request = own.SettleRequest(subscription_id=subscription_id)
-    # `returned` has five integers per entry, of which the last two are 0 for neither a failed
-    # attempt nor a delay. `extended` has two. `undelivered` and `extended_ranges` refer to the
-    # index of the entry that is added next.
     for number, ((first, last, lease_id, _), disposal) in enumerate(taken, 1):
         count = last - first + 1
-        if disposal is Disposal.UNSENT:
-            request.undelivered.append(len(request.returned) // 5)
         if disposal in (Disposal.RELEASE, Disposal.UNSENT):
-            request.returned.extend((lease_id, first, count, 0, 0))
+            add_release(request, lease_id, first, count, is_undelivered=disposal is Disposal.UNSENT)
         elif disposal is Disposal.REJECT:
             request.given_up.add(lease_id=lease_id, first=first, count=count, reason=_REJECTED)
         elif disposal is Disposal.RENEW:
-            request.extended_ranges.extend((len(request.extended) // 2, first, count))
-            request.extended.extend((lease_id, lease_ms))
+            add_extension(request, lease_id, lease_ms, [(first, count)])
         else:
             request.settled.extend((lease_id, first, count))
         if number % _RANGES_PER_STEP == 0:

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 
 from cluster.api import NotLeader, ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import wait_until
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.budget import LARGE_BYTES
@@ -29,7 +30,7 @@ from node.delivery.queue.leader.leader_link import AttachedPartition
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
-from node.delivery.queue.leader.settle_calls import release_request
+from node.delivery.queue.leader.settle_calls import add_extension, release_request
 from node.delivery.queue.receipts import receipts_of
 from node.delivery.queue.scheduling.attached import OPENING, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
@@ -81,7 +82,6 @@ class _Search:
     has_idle_expiry: bool  # which its leader measures, and so must see the pull wait
     leasing_group_id: int = 0  # where the request may hold records
     errors: dict[int, RequestRefused] = field(default_factory=dict)
-    unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
 
     @property
     def relies_on_reports(self) -> bool:
@@ -111,28 +111,11 @@ class PullService:
     def __post_init__(self) -> None:
         self._polls: dict[LongPoll, None] = {}
         self.tasks.start(self._follow_draining(), name="end long polls")
-        self._probe = self.router.offer(
-            "queue.pull_look",
-            self._probe_here,
-            relays=True,
-        )
-        # It is a separate operation, so that releases without session timeouts reject it.
-        self._renew = self.router.offer(
-            "queue.pull_renew",
-            self._renew_here,
-            relays=True,
-        )
-        self._pull = self.router.offer(
-            "queue.pull",
-            self._pull_here,
-            changes=True,
-            relays=True,
-        )
+        self._probe = self.router.offer("queue.pull_look", self._probe_here, relays=True)
+        self._renew = self.router.offer("queue.pull_renew", self._renew_here, relays=True)
+        self._pull = self.router.offer("queue.pull", self._pull_here, changes=True, relays=True)
         self._abandon = self.router.offer(
-            "queue.pull_abandon",
-            self._abandon_here,
-            changes=True,
-            relays=True,
+            "queue.pull_abandon", self._abandon_here, changes=True, relays=True
         )
         self._take_over = self.router.offer(
             "queue.pull_take_over", self._take_over_here, relays=True
@@ -296,10 +279,7 @@ class PullService:
             tasks.start(self._probe_periodically(search, poll), name="probe")
             if search.follows_growth:
                 tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
-            polled = search.partitions if search.waits_at_leaders else search.unreported
-            for partition in polled:
-                waiting = self._wait_at_leader(search, poll, partition, until)
-                tasks.start(waiting, name=str(partition))
+            self._wait_at_leaders(search, poll, search.partitions, tasks, until)
             while (candidate := await poll.next_partition(until)) is not None:
                 partition, poll.request.is_offered = candidate
                 leased = await self._pull_from(search, partition, poll.request)
@@ -316,9 +296,18 @@ class PullService:
             search.topic = topic
             search.partitions = [*search.partitions, *added]
             poll.add_partitions(added)
-            if not search.waits_at_leaders:
-                continue
-            for partition in added:
+            self._wait_at_leaders(search, poll, added, tasks, until)
+
+    def _wait_at_leaders(
+        self,
+        search: _Search,
+        poll: LongPoll,
+        partitions: Iterable[int],
+        tasks: TaskGroup,
+        until: float,
+    ) -> None:
+        if search.waits_at_leaders:
+            for partition in partitions:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
 
@@ -342,12 +331,12 @@ class PullService:
     async def _wait_at_leader(
         self, search: _Search, poll: LongPoll, partition: int, until: float
     ) -> None:
-        """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
+        """Polls a leader that measures idleness, or searches for a selector."""
         probe = own.PullLookRequest()
         loop = asyncio.get_running_loop()
         probe.MergeFrom(search.probe)
         group_id = search.topic.group_ids[partition]
-        while search.waits_at_leaders or partition in search.unreported:
+        while True:
             probe.wait_ms = max(0, int(1000 * min(_PROBE_S, until - loop.time())))
             with contextlib.suppress(RequestRefused):  # the periodic probe reports it
                 within = Deadline(_PROBE_S + _LATE_S)
@@ -376,9 +365,6 @@ class PullService:
             if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
                 raise refused
             await asyncio.sleep(_PAUSE_S)
-        search.unreported = [
-            p for p, answer in responses.items() if not answer.HasField("priority")
-        ]
         ready = [partition for partition, answer in responses.items() if answer.has_records]
         if search.by_priority:
             ready.sort(key=lambda partition: -responses[partition].priority)
@@ -417,17 +403,13 @@ class PullService:
         for number in leader.consumers.sessions_of(request.caller):
             for lease_id in queue.leases_of[number]:
                 lease = queue.leases[lease_id]
-                entry = len(settle.extended) // 2
                 if bits := overdue(lease, until_ms - 1):
                     # Records that were extended further keep their deadlines.
-                    if bits != lease.bits:
-                        for first, last in inclusive_ranges(lease.base_offset, bits):
-                            settle.extended_ranges.extend((entry, first, last - first + 1))
-                    settle.extended.extend((lease_id, request.lease_ms))
+                    due = () if bits == lease.bits else inclusive_ranges(lease.base_offset, bits)
+                    ranges = ((first, last - first + 1) for first, last in due)
+                    add_extension(settle, lease_id, request.lease_ms, ranges)
         if settle.extended:
-            outcomes = leader.settle(settle)
-            leader.wake()
-            await outcomes
+            await _settle_at_once(leader, settle)
         return await self._probe_here(local, request)
 
     async def _take_over_here(
@@ -570,7 +552,11 @@ def sessions_of(session_id: str) -> str:
 
 async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) -> None:
     extended = [number for lease_id in lease_ids for number in (lease_id, lease_ms)]
-    outcomes = leader.settle(own.SettleRequest(extended=extended))
+    await _settle_at_once(leader, own.SettleRequest(extended=extended))
+
+
+async def _settle_at_once(leader: QueueLeader, request: own.SettleRequest) -> None:
+    outcomes = leader.settle(request)
     leader.wake()
     await outcomes
 
@@ -665,15 +651,14 @@ async def _refresh_supply(leader: QueueLeader) -> None:
 
 async def _await_grants(consumer: PullConsumer) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_GRANT_S):
-            while consumer.has_backlog and not (
-                consumer.unsent or consumer.skipped or consumer.detached
-            ):
-                if not (consumer.has_credit or consumer.is_in_flight):
-                    break  # It was granted records of an Append that stored nothing.
-                consumer.changed.clear()
-                await consumer.changed.wait()
+
+    def is_answered() -> bool:
+        if consumer.unsent or consumer.skipped or consumer.detached or not consumer.has_backlog:
+            return True
+        # It may have been granted records of an Append that stored nothing.
+        return not (consumer.has_credit or consumer.is_in_flight)
+
+    await wait_until(is_answered, consumer.changed, _GRANT_S)
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
         consumer.changed.clear()

@@ -23,6 +23,7 @@ from cluster.api import Leadership
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
+from node.base.background.weak import ignore
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.delivery.consumer_stream import WINDOW_BYTES
@@ -63,20 +64,16 @@ class _Phase(Enum):
     ENDED = auto()  # Its tasks and links are cancelled.
 
 
-def _ignore(*_arguments: object) -> None:
-    """Stands in for a callback that the owner does not need."""
-
-
 class SessionCallbacks(NamedTuple):
     """Holds the functions through which a session reports to its owner."""
 
     deliver: Callable[[wire.Delivery], Wait | None]  # A returned wait blocks the leader's link.
     status: Callable[[int, Error | None], None]  # A partition has an error, or has recovered.
     lost: Callable[[RequestRefused], None]  # The session cannot go on, and must be stopped.
-    skipped: Callable[[wire.RecordSkipped], None] = _ignore
-    reported: Callable[[own.ConsumerState], None] = _ignore
-    changed: Callable[[], None] = _ignore  # A leader has answered a presence, or has been lost.
-    grown: Callable[[Topic, range], None] = _ignore  # The topic has these new partitions.
+    skipped: Callable[[wire.RecordSkipped], None] = ignore
+    reported: Callable[[own.ConsumerState], None] = ignore
+    changed: Callable[[], None] = ignore  # A leader has answered a presence, or has been lost.
+    grown: Callable[[Topic, range], None] = ignore  # The topic has these new partitions.
 
 
 class QueueSession:

@@ -15,6 +15,7 @@ from functools import partial
 from node.base.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.steps import Steps, completed
+from node.delivery.queue.leader.settle_calls import EXTENDED_WIDTH, RETURNED_WIDTH, add_extension
 from node.delivery.queue.receipts import without_receipts
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
 from node.partition.queues.update import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
@@ -33,8 +34,6 @@ DEAD_LETTER_HEADERS_MAX = 100
 _DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
 
 _COLUMNS = ("settled", "returned", "given_up", "extended")
-_RETURNED_WIDTH = 5  # numbers for each entry of the column
-_EXTENDED_WIDTH = 2
 _WHOLE_LEASE = (0, 0)  # a first offset and a count
 _RESULTS_PER_STEP = 2_000
 _RESULT_US = 5  # the estimated work for one result
@@ -248,14 +247,12 @@ def _add_to_round(
                     lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
                 )
             case "extend":
-                entry = len(request.extended) // _EXTENDED_WIDTH
                 if settlement.extend.reclaim:
-                    request.reclaims.append(entry)
-                for offset_range in _checked_ranges(settlement, name):
-                    request.extended_ranges.extend((entry, *offset_range))
-                request.extended.extend((lease_id, *arguments))
+                    request.reclaims.append(len(request.extended) // EXTENDED_WIDTH)
+                (lease_ms,) = arguments
+                add_extension(request, lease_id, lease_ms, _checked_ranges(settlement, name))
             case "release" | "retry":
-                entry = len(request.returned) // _RETURNED_WIDTH
+                entry = len(request.returned) // RETURNED_WIDTH
                 if reason := settlement.retry.reason:
                     request.reasons.add(entry=entry, reason=reason)
                 if settlement.release.undelivered:

@@ -93,8 +93,7 @@ class SettlementSender:
     def _fits_links(self, plan: SettlementPlan) -> bool:
         """Returns whether each partition needs one request, and has a link that can carry it."""
         for partition, rounds in plan.rounds.items():
-            credit = self.credit.window.credits.get(partition)
-            if len(rounds) != 1 or credit is None or not credit.state.is_pooled:
+            if len(rounds) != 1 or partition not in self.credit.window.credits:
                 return False
         return True
 
