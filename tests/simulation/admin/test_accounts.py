@@ -12,7 +12,7 @@ from tests.accounts import terms
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_queue_limits import REJECT
+from tests.simulation.api.letters import REJECT
 from tests.simulation.backup.harness import with_backups
 from tests.simulation.damage import instance_keys
 from tests.simulation.matrix import creators, senders

@@ -8,8 +8,7 @@ from node.delivery.dead_letters.targets import partition_of_key
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_queue_limits import into
-from tests.simulation.api.test_routed_letters import create, grow, keyed, reject
+from tests.simulation.api.letters import create, grow, into, keyed, reject
 from tests.simulation.consume.redrive_harness import redrive
 
 

@@ -6,30 +6,8 @@ import pytest
 
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
+from tests.simulation.amqp.consumers import QUIET_S, fill, numbers, qos, received
 from tests.simulation.amqp.harness import with_amqp
-
-QUIET_S = 0.5  # Whatever is going to be delivered arrives within this time.
-
-
-async def fill(channel, queue, count, *, size=0, arguments=None, **flags):
-    """Declares a queue with the messages 0 to count - 1."""
-    await channel.declare(queue, arguments, **flags)
-    for number in range(count):
-        channel.publish(queue, b"%d" % number + b" " * size)
-    assert await channel.count(queue) == count
-
-
-def numbers(messages):
-    return [int(message.body) for message in messages]
-
-
-async def received(channel):
-    await asyncio.sleep(QUIET_S)
-    return await channel.take(len(channel.pending()))
-
-
-async def qos(channel, count, *, is_global=False):
-    await channel.call(m.BasicQos(prefetch_count=count, is_global=is_global))
 
 
 async def check_prefetch_and_settling(channel, queue):

@@ -10,33 +10,21 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.amqp.client import closes
+from tests.simulation.amqp.consumers import (
+    QUIET_S,
+    buffered_bytes,
+    fill,
+    hurry,
+    numbers,
+    qos,
+    received,
+    work,
+)
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import QUIET_S, fill, numbers, qos, received
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.api.declared import Declared
 from tests.simulation.api.secured import Secured
 from tests.simulation.harness import ROOT_TOKEN
-
-
-async def work(channel, count, *, job_s=0.0):
-    messages = []
-    for _ in range(count):
-        messages += await channel.take()
-        await asyncio.sleep(job_s)
-        channel.ack(messages[-1].delivery_tag)
-    return messages
-
-
-def buffered_bytes(cluster, node_id):
-    return cluster.nodes[node_id].broker.counters.read_ahead_bytes_now
-
-
-async def hurry(cluster, channel, node_id):
-    """Works until the node has leased ahead, and returns the messages that it acknowledged."""
-    messages = await work(channel, 1)
-    while buffered_bytes(cluster, node_id) < 200:
-        messages += await work(channel, 1, job_s=0.002)
-    return messages
 
 
 @pytest.mark.longer

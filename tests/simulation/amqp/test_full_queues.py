@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from node.protocols.amqp import methods as m
+from tests.simulation.amqp.consumers import QUIET_S, numbers, qos, received
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import QUIET_S, numbers, qos, received
 
 QUORUM = {"x-queue-type": "quorum"}
 

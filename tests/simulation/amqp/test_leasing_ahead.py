@@ -6,15 +6,18 @@ import pytest
 
 from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from node.protocols.amqp import methods as m
+from tests.simulation.amqp.consumers import (
+    QUIET_S,
+    buffered_bytes,
+    fill,
+    hurry,
+    numbers,
+    qos,
+    queue_of,
+    work,
+)
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import QUIET_S, fill, numbers, qos
-from tests.simulation.amqp.test_consuming_load import buffered_bytes, hurry, work
 from tests.simulation.api.declared import Declared
-
-
-def queue_of(cluster):
-    (queue,) = cluster.leader(Declared(cluster, "q").group_id).store.machine.queues
-    return queue
 
 
 @pytest.mark.longer

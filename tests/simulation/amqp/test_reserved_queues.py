@@ -10,7 +10,7 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_declared_queues import SharedSession
+from tests.simulation.api.pushed import SharedSession
 from tests.simulation.sqs.harness import Sqs, bodies
 
 

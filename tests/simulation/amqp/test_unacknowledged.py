@@ -9,8 +9,8 @@ from node.protocols.amqp import consuming, deliveries
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.deliveries import STALLED_S_MAX
 from tests.simulation.amqp.client import closes
+from tests.simulation.amqp.consumers import fill, numbers, qos, received
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import fill, numbers, qos, received
 
 BOTH_KINDS = pytest.mark.parametrize("exclusive", [False, True])
 

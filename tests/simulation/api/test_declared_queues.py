@@ -6,48 +6,13 @@ import pytest
 
 from node.api.queues.calls import QueueSpec
 from node.store.metadata.listing import topic_names
-from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.pushed import SharedSession
 from tests.simulation.api.secured import refused, secured
-
-
-class SharedSession:
-    """Attaches to a queue's leader as a node does whose consumers share one session."""
-
-    def __init__(self, queue, session_id):
-        self.queue = queue
-        self.session_id = session_id
-
-    async def attach(self, consumers, *, is_exclusive=False):
-        found = await self.queue.api.queues.find(self.queue.name, ANYONE)
-        self.link = self.queue.leader_node.services._consuming.dispatchers.link()
-        opened = link_pb.OpenConsumer(
-            subscription_id=found.subscription_id,
-            session_id=self.session_id,
-            session_timeout_ms=30_000,
-            message_bytes_max=1 << 20,
-        )
-        self.link.send(link_pb.ConsumeLinkRequest(open=opened))
-        presence = {"consumers": consumers, "is_exclusive": is_exclusive}
-        return await self._ask(attach={"group_id": self.queue.group_id, "presence": presence})
-
-    async def report(self, consumers, *, is_exclusive=False):
-        return await self._ask(presence={"consumers": consumers, "is_exclusive": is_exclusive})
-
-    async def _ask(self, **request):
-        """Returns whether the presence was admitted."""
-        self.link.send(link_pb.ConsumeLinkRequest(**request))
-        responses = asyncio.Queue()
-        reading = asyncio.ensure_future(self.link.dispatch(responses.put_nowait))
-        while not (response := await responses.get()).HasField("presence_result"):
-            assert not response.HasField("detached"), response
-        reading.cancel()
-        await asyncio.sleep(0.1)  # The partition records it.
-        return not response.presence_result.is_refused
 
 
 @pytest.mark.longer

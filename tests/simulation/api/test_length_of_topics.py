@@ -6,7 +6,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import declared
-from tests.simulation.api.test_queue_limits import REJECT
+from tests.simulation.api.letters import REJECT
 from tests.tiers import tiered
 
 pytestmark = [

@@ -11,7 +11,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared
-from tests.simulation.api.test_targeted_consumers import Pushed, numbers, settle, with_queue
+from tests.simulation.api.pushed import Pushed, numbers, settle, with_queue
 from tests.simulation.transient.harness import service_of
 from tests.tiers import tiered
 

@@ -9,7 +9,7 @@ from node.delivery.queue.scheduling.lease_ahead import TICK_S
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared
-from tests.simulation.api.test_targeted_consumers import numbers, settle
+from tests.simulation.api.pushed import numbers, settle
 from tests.simulation.transient.harness import RecordingReceiver
 
 EVERYTHING = {

@@ -13,17 +13,18 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.secured import refused
-from tests.simulation.api.test_queue_limits import REJECT
-from tests.simulation.api.test_routed_letters import bind, create
-from tests.simulation.api.test_waiting_letters import (
+from tests.simulation.api.letters import (
     AT_LEAST_ONCE,
+    REJECT,
+    bind,
+    create,
     delete,
     outcomes,
     reject_new,
     wait_reason,
     with_keys,
 )
+from tests.simulation.api.secured import refused
 from tests.simulation.events.harness import events
 from tests.simulation.mirrors.harness import two_sites
 from tests.simulation.policies.harness import set_policy

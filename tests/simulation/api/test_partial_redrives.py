@@ -4,17 +4,10 @@ import asyncio
 
 import pytest
 
-from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, api_of, with_api
+from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import into
-from tests.simulation.api.test_routed_letters import reject
+from tests.simulation.api.letters import counted, into, reject
 from tests.simulation.consume.redrive_harness import redrive
-
-
-async def counted(cluster):
-    response = await api_of(cluster).admin.get_statistics(admin.GetStatisticsRequest(), ANYONE)
-    return {one.name: one.dead_letter_records for one in response.topics}["default/dead"]
 
 
 @pytest.mark.longer

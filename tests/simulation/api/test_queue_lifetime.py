@@ -8,9 +8,9 @@ from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
+from tests.simulation.api.letters import into
+from tests.simulation.api.pushed import SharedSession
 from tests.simulation.api.secured import refused
-from tests.simulation.api.test_declared_queues import SharedSession
-from tests.simulation.api.test_queue_limits import into
 
 
 @with_api

@@ -12,13 +12,8 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
+from tests.simulation.api.letters import REJECT, into
 from tests.tiers import tiered
-
-REJECT = {"overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH}
-
-
-def into(queue):
-    return {"dead_letter_exchange": "", "dead_letter_routing_key": queue}
 
 
 def deaths(record):

@@ -9,7 +9,7 @@ from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import REJECT, into
+from tests.simulation.api.letters import REJECT, into
 
 REJECT_DLX = {"overflow": pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX}
 LIMITS = {"length_max": {"length_max": 3}, "length_bytes_max": {"length_bytes_max": 3}}

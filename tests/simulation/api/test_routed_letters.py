@@ -1,7 +1,6 @@
 """Tests that dead letters cross an exchange in batches and exactly once."""
 
 import asyncio
-import math
 
 import pytest
 
@@ -9,48 +8,11 @@ from cluster import features
 from node.delivery.dead_letters.routes import RoutePlan
 from node.messaging.queues.replicated.declarations import QueueSpec
 from quorumq.v1 import admin_pb2 as admin
-from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, receive, stored, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import REJECT, into
+from tests.simulation.api.letters import REJECT, bind, create, grow, hold, into, keyed, reject
 from tests.simulation.old_state import upgrade
-
-
-async def bind(cluster, exchange, *queues, key=""):
-    bindings = [{"source": exchange, "queue": name, "routing_key": key} for name in queues]
-    await api_of(cluster).routing.bind(routing.BindRequest(bindings=bindings), ANYONE)
-
-
-async def reject(queue, count):
-    delivered = []
-    while len(delivered) < count:
-        delivered += await queue.get(count, wait_ms=1_000)
-    await queue.settle(delivered, dead_letter={"reason": "rejected"})
-
-
-async def create(cluster, name, subscription="queue", *, queue=(), **config):
-    api = api_of(cluster).admin
-    await api.create_topic(admin.CreateTopicRequest(name=name, config=config), ANYONE)
-    if subscription:
-        settings = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, **dict(queue)}
-        request = admin.CreateSubscriptionRequest(topic=name, name=subscription, config=settings)
-        await api.create_subscription(request, ANYONE)
-
-
-async def grow(cluster, name, partitions):
-    request = admin.AlterTopicRequest(name=name, config={"partitions": partitions})
-    await api_of(cluster).admin.alter_topic(request, ANYONE)
-
-
-def hold(queue, duration_s=math.inf):
-    """Makes the first partition refuse dead letters, as a backup does."""
-    for broker in queue.cluster.brokers():
-        broker.router.local(queue.group_id).backup_hold.renew(duration_s)
-
-
-def keyed(count):
-    return [Record(key=b"k%d" % n, value=b"%d" % n) for n in range(count)]
 
 
 @pytest.mark.longer

@@ -7,66 +7,13 @@ import pytest
 from node.delivery.push.source import Disposition
 from node.delivery.queue.targeting import targeting
 from quorumq.v1 import admin_pb2 as admin
-from quorumq.v1.queues_pb2 import DeclareQueueRequest
-from tests.simulation.api.adapters import ANYONE, api_of, with_api
+from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.api.declared import Declared, declared
+from tests.simulation.api.pushed import numbers, settle, with_queue
 from tests.simulation.api.secured import refused
-from tests.simulation.transient.harness import OwningConnection, RecordingReceiver, service_of
-from tests.unit.delivery.targeting_harness import BLUE, RED, colored
+from tests.unit.delivery.targeting_harness import BLUE, RED
 
 both_kinds = pytest.mark.parametrize("is_transient", [False, True], ids=["replicated", "transient"])
-
-
-class Pushed:
-    """Reaches the queue `q`, which is replicated or belongs to a connection of node 1."""
-
-    def __init__(self, cluster, is_transient):
-        self.cluster = cluster
-        self.owner = OwningConnection(cluster, 1).owner if is_transient else None
-        self.sent = 0
-
-    async def declare(self, **config):
-        request = DeclareQueueRequest(name="q", config=config)
-        await api_of(self.cluster).queues.declare_queue(request, ANYONE, self.owner)
-
-    async def send(self, color="red", count=1, **fields):
-        for _ in range(count):
-            record = colored(color, value=b"%d" % self.sent, **fields)
-            self.sent += 1
-            if self.owner is None:
-                await api_of(self.cluster).publisher.publish("q", [record], ANYONE)
-            else:
-                service = service_of(self.cluster, 1)
-                queue = service.find("default", "q")
-                service.submit(queue, record.SerializeToString(), lambda _: None)
-        await asyncio.sleep(0.3)
-
-    async def consumer(self, prefetch=99, *, via=1, **options):
-        api, receiver = api_of(self.cluster, via), RecordingReceiver(prefetch=prefetch)
-        queue = await api.queues.open("q", ANYONE, self.owner)
-        receiver.consumption = await api.consuming.consume(queue, receiver, ANYONE, **options)
-        receiver.consumption.wake()
-        await asyncio.sleep(0.3)
-        return receiver
-
-
-def numbers(receiver):
-    return [int(value) for value in receiver.values]
-
-
-async def settle(receiver, disposition=Disposition.ACKNOWLEDGE, **options):
-    receipts, receiver.unsettled = receiver.unsettled, []
-    receiver.consumption.source.settle(receipts, disposition, **options)
-    receiver.consumption.wake()
-    await receiver.consumption.source.flush()
-    await asyncio.sleep(0.3)
-
-
-@with_api(nodes=1).extend
-async def with_queue(cluster, *, is_transient=False, **config):
-    queue = Pushed(cluster, is_transient)
-    await queue.declare(**config)
-    yield queue
 
 
 @both_kinds

@@ -15,9 +15,8 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_queue_limits import into
-from tests.simulation.api.test_routed_letters import bind, create, grow, hold, keyed, reject
-from tests.simulation.consume.test_redriving import FAILED, SUCCEEDED, begin, ended, redrive
+from tests.simulation.api.letters import bind, create, grow, hold, into, keyed, reject
+from tests.simulation.consume.redrive_harness import FAILED, SUCCEEDED, begin, ended, redrive
 from tests.simulation.old_state import upgrade
 
 

@@ -15,41 +15,23 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import REJECT, into
-from tests.simulation.api.test_routed_letters import bind, create, hold, reject
+from tests.simulation.api.letters import (
+    AT_LEAST_ONCE,
+    REJECT,
+    RETRY_S,
+    STRATEGY,
+    bind,
+    create,
+    delete,
+    hold,
+    into,
+    outcomes,
+    reject_new,
+    wait_reason,
+    with_keys,
+)
 from tests.simulation.events.harness import events
 from tests.simulation.policies.harness import delete_policy, set_policy
-
-STRATEGY = {"dead_letter_strategy": pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE}
-AT_LEAST_ONCE = STRATEGY | REJECT
-RETRY_S = 11  # of virtual time, which is more than the longest pause between two attempts
-
-
-async def outcomes(queue, after_s=RETRY_S):
-    await asyncio.sleep(after_s)
-    account = (await queue.info()).account
-    assert account.unaccounted == 0
-    assert account.in_flight == account.waiting_dead_letters
-    counts = dict(kept=account.dead_lettered, dropped=account.removed, waiting=account.in_flight)
-    return {name: count for name, count in counts.items() if count}
-
-
-async def wait_reason(queue):
-    return (await queue.info()).account.dead_letter_wait_reason
-
-
-async def reject_new(queue, *values):
-    await queue.publish(*values)
-    await reject(queue, len(values))
-
-
-def with_keys(keys):
-    return [Record(subject=key, value=b"%d" % n) for n, key in enumerate(keys)]
-
-
-async def delete(queue, **conditions):
-    request = pb.DeleteQueueRequest(name=queue.name, **conditions)
-    return await queue.api.queues.delete_queue(request, ANYONE)
 
 
 @with_api(nodes=1)

@@ -11,9 +11,7 @@ from tests.conformance.delivery_backends import with_backend
 from tests.simulation.admin.test_routed_letter_monitoring import trace
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_partial_redrives import counted
-from tests.simulation.api.test_queue_limits import into
-from tests.simulation.api.test_routed_letters import create, reject
+from tests.simulation.api.letters import counted, create, into, reject
 from tests.simulation.consume.redrive_harness import redrive
 
 

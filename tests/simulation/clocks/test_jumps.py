@@ -11,7 +11,7 @@ from node.partition.commands import CorrectTime
 from node.store.replica import codec
 from node.store.replica.time_corrector import TimeCorrector
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.letters import into
 from tests.simulation.clocks.harness import (
     DAY_MS,
     GRACE_S,

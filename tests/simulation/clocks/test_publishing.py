@@ -7,7 +7,7 @@ import pytest
 from cluster import features
 from tests.simulation.amqp10.harness import with_queue
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.letters import into
 from tests.simulation.clocks.harness import (
     DAY_MS,
     GRACE_S,

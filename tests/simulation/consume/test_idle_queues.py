@@ -11,7 +11,7 @@ from node.store.metadata import instances
 from node.store.metadata.topics import apply
 from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared
-from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.letters import into
 from tests.simulation.groups.test_stale_groups import calls_during
 from tests.simulation.redis import harness as redis
 from tests.simulation.redis.harness import with_redis

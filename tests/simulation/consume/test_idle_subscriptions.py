@@ -10,26 +10,13 @@ from quorumq import methods
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.expiry_harness import gone_after_s, is_there
 from tests.simulation.consume.pull_harness import pull
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import leading_node, with_topic
 from tests.simulation.stream_harness import StreamConsumer, create_stream
 
 EXPIRY_MS = 20_000
-
-
-def is_there(cluster: SimCluster, name: str) -> bool:
-    catalog = cluster.brokers()[0].router.catalog
-    topic = catalog.topic_by_name("default/t")
-    assert topic is not None
-    return catalog.subscription_by_name(topic.number, name) is not None
-
-
-async def gone_after_s(cluster: SimCluster, name: str) -> float:
-    loop = asyncio.get_running_loop()
-    begun_at = loop.time()
-    await cluster.until(lambda: not is_there(cluster, name), f"{name} to be deleted")
-    return loop.time() - begun_at
 
 
 @pytest.mark.longer

@@ -9,29 +9,15 @@ import pytest
 from cluster.tasks import TaskGroup
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.isolation_harness import lose_jobs, store_jobs
 from tests.simulation.consume.pull_harness import pull
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import (
-    batch_of,
     group_of,
-    record,
-    store,
     transfer_leadership,
     with_topic,
 )
 from tests.tiers import tiered
-
-
-async def store_jobs(cluster: SimCluster, count: int, partition: int = 0) -> None:
-    jobs = [record(b"job", key=b"%d" % (number % 5)) for number in range(count)]
-    await store(cluster, batch_of(jobs), partition=partition)
-
-
-async def lose_jobs(cluster: SimCluster, count: int) -> None:
-    """Leases new jobs of partition 0 to a consumer that dies. Its session lasts five seconds."""
-    async with SimConsumer(cluster, 1, window_records=count, session_timeout_ms=5_000) as doomed:
-        await store_jobs(cluster, count)
-        await doomed.until(count)
 
 
 def settled_count(cluster: SimCluster, partitions: int) -> int:

@@ -16,9 +16,9 @@ from quorumq import RecordOptions
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.placement_harness import PARTITIONS, holding, serving
 from tests.simulation.consume.pull_harness import offsets, pull
 from tests.simulation.consume.record_harness import create_newest
-from tests.simulation.consume.test_silent_nodes import PARTITIONS, holding, serving
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.produce.harness import lead
 from tests.simulation.reading_harness import (

@@ -5,17 +5,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
-from itertools import chain
 from random import Random
 from typing import Any
 
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.partition.offset_bits import inclusive_ranges
-from node.partition.queues.queue import Queue
-from node.partition.queues.rows import Row
 from quorumq import methods
 from quorumq.channel import CallFailed
 from quorumq.errors import QuorumqError
@@ -24,6 +19,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.invariants import check
 from tests.simulation.consume.record_harness import create_newest, store_each
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.queue_workers import check_replicas
@@ -146,24 +142,6 @@ async def operate(cluster: SimCluster, random: Random, what: str) -> None:
         await node.crash()
         await asyncio.sleep(1.0)
         node.start()
-
-
-def offsets(row: Row) -> Iterator[int]:
-    for first, last in inclusive_ranges(row.base_offset, row.bits):
-        yield from range(first, last + 1)
-
-
-def check(queue: Queue, keys: list[bytes | None] | None) -> None:
-    """Each record below the cursor is settled or in one row, and each key is leased once."""
-    tables = (queue.leases, queue.waiting, queue.dead_letters)
-    held = [[n for row in table.values() for n in offsets(row)] for table in tables]
-    counts = [queue.leased_records, queue.waiting_records, queue.dead_letter_records]
-    assert [len(some) for some in held] == counts
-    unsettled = queue.settled.unsettled(0, (1 << queue.cursor) - 1)
-    assert sorted(chain(*held)) == [n for n in range(queue.cursor) if unsettled >> n & 1]
-    if keys is not None:
-        leased = [keys[n] for n in held[0] if keys[n] is not None]
-        assert len(leased) == len(set(leased)), "two records of a key are leased"
 
 
 @pytest.mark.longer

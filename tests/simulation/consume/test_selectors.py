@@ -12,7 +12,7 @@ from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask, refused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consume.record_harness import create_newest
-from tests.simulation.consume.test_transaction_inputs import ABORT, Steps
+from tests.simulation.consume.transaction_harness import ABORT, Steps
 from tests.simulation.consuming_harness import QUEUE, SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import (
     batch_of,

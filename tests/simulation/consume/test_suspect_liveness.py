@@ -10,8 +10,8 @@ from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.isolation_harness import lose_jobs, store_jobs
 from tests.simulation.consume.pull_harness import offsets, pull
-from tests.simulation.consume.test_isolation import lose_jobs, store_jobs
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import with_topic
 

@@ -10,13 +10,13 @@ from quorumq import methods
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
-from quorumq.v1 import transactions_pb2 as tx
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.expiry_harness import gone_after_s, is_there
 from tests.simulation.consume.receipt_harness import LEASE_LOST, ReceiptQueue, offsets
 from tests.simulation.consume.record_harness import create_newest
-from tests.simulation.consume.test_idle_subscriptions import gone_after_s, is_there
-from tests.simulation.consume.test_reserves import Worker, fill, queue_of
+from tests.simulation.consume.reserve_harness import Worker, fill, queue_of
+from tests.simulation.consume.transaction_harness import ABORT, COMMIT, Steps
 from tests.simulation.consuming_harness import SimConsumer, settlement
 from tests.simulation.reading_harness import (
     batch_of,
@@ -27,36 +27,6 @@ from tests.simulation.reading_harness import (
     with_topic,
 )
 from tests.simulation.stream_harness import StreamConsumer, create_stream
-
-COMMIT, ABORT = tx.TRANSACTION_END_COMMIT, tx.TRANSACTION_END_ABORT
-
-
-class Steps:
-    """Runs the transactions of one session, step by step."""
-
-    def __init__(self, cluster: SimCluster) -> None:
-        self._queue = ReceiptQueue(cluster)
-        self._number, self._step = 1, 0
-
-    async def run(self, end=tx.TRANSACTION_END_UNSPECIFIED, **work) -> None:
-        request = tx.TransactRequest(
-            session="s", number=self._number, step=self._step, end=end, **work
-        )
-        self._number, self._step = (self._number + 1, 0) if end else (self._number, self._step + 1)
-        await self._queue.ask(methods.TRANSACT, request)
-
-    async def settle(self, *settlements: pb.Settlement, **end) -> None:
-        acks = pb.AckRequest(topic="t", subscription="q", settlements=settlements)
-        await self.run(acks=[acks], **end)
-
-    async def ack(self, *received, **end) -> None:
-        receipts = [one.receipt for one in received]
-        await self.settle(pb.Settlement(receipts=receipts, ack=pb.Acknowledge()), **end)
-
-    async def stage(self, position: int, generation: int | None = None, **end) -> None:
-        commit = pb.CommitRequest(topic="t", subscription="s")
-        commit.positions.add(partition=0, position=position, generation=generation)
-        await self.run(positions=[commit], **end)
 
 
 def whole(delivery: pb.Delivery) -> pb.Settlement:

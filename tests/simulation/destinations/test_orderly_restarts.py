@@ -7,9 +7,8 @@ import pytest
 from node.protocols.activemq.openwire import commands as c
 from node.protocols.amqp import methods as m
 from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.amqp.consumers import fill, queue_of
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import fill
-from tests.simulation.amqp.test_leasing_ahead import queue_of
 from tests.simulation.openwire.harness import with_openwire
 from tests.simulation.stomp.harness import with_stomp
 

@@ -12,8 +12,7 @@ from quorumq.v1.routing_pb2 import PublishRequest
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_routed_letters import bind, hold, reject
-from tests.simulation.api.test_waiting_letters import AT_LEAST_ONCE, outcomes, reject_new
+from tests.simulation.api.letters import AT_LEAST_ONCE, bind, hold, outcomes, reject, reject_new
 from tests.simulation.events.harness import events
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.creators import Queue

@@ -7,8 +7,8 @@ import pytest
 
 from node.delivery.push.replicated import ReplicatedSource
 from node.protocols.amqp import methods as m
+from tests.simulation.amqp.consumers import fill, qos
 from tests.simulation.amqp.harness import AmqpCluster
-from tests.simulation.amqp.test_consuming import fill, qos
 from tests.simulation.harness import simulated
 from tests.simulation.mqtt.client import MqttClient
 from tests.simulation.stomp.client import StompClient

@@ -7,7 +7,7 @@ import pytest
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import REJECT, into
+from tests.simulation.api.letters import REJECT, into
 from tests.simulation.observability.test_replica_metrics import by_subscription
 
 

@@ -11,7 +11,7 @@ from node.server.observability.selection import OTHERS
 from node.store.metadata import survey
 from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.letters import into
 from tests.simulation.harness import simulated
 from tests.simulation.observability.test_replica_metrics import metrics_of
 from tests.simulation.shared.harness import until_parked

@@ -11,8 +11,8 @@ from node.protocols.redis.entry_adding import add_atomically
 from node.protocols.redis.group_settling import prepare_xacks
 from quorumq import RecordOptions
 from tests.integration.backups import pull, values
+from tests.simulation.amqp.consumers import fill, numbers, qos, received
 from tests.simulation.amqp.harness import with_amqp
-from tests.simulation.amqp.test_consuming import fill, numbers, qos, received
 from tests.simulation.backup.harness import drain, with_backups
 from tests.simulation.entries.harness import arguments
 from tests.simulation.pending.harness import Member

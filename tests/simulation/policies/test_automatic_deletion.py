@@ -9,7 +9,7 @@ from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.letters import into
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.mqtt.device import queue_of
 from tests.simulation.mqtt.harness import with_mqtt

@@ -8,7 +8,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.test_routed_letters import create, hold
+from tests.simulation.api.letters import create, hold
 from tests.simulation.policies.harness import delete_policy, set_policy
 from tests.simulation.shared.harness import restart_all, until_parked
 

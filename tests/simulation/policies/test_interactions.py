@@ -10,7 +10,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.messaging_pb2 import PullRequest
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared
-from tests.simulation.api.test_routed_letters import create
+from tests.simulation.api.letters import create
 from tests.simulation.destinations.harness import with_destinations
 from tests.simulation.matrix import creators, senders
 from tests.simulation.matrix.clients import with_every_client

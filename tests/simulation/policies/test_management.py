@@ -13,8 +13,8 @@ from quorumq.v1.queues_pb2 import QUEUE_OVERFLOW_REJECT_PUBLISH as REJECT
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.letters import bind, create, keyed
 from tests.simulation.api.secured import refused
-from tests.simulation.api.test_routed_letters import bind, create, keyed
 from tests.simulation.policies.harness import delete_policy, effective, impact_of, set_policy
 
 

@@ -17,8 +17,8 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.admin_harness import ask
 from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.invariants import check
 from tests.simulation.consume.record_harness import create_newest
-from tests.simulation.consume.test_queue_policies_random import check
 from tests.simulation.queue_mix.limits import LIMITS, scale_down
 from tests.simulation.queue_mix.liveness import LivenessCheck
 from tests.simulation.queue_mix.mix import Mix

@@ -23,7 +23,7 @@ from node.partition.machine import PartitionMachine
 from quorumq.errors import NotFound, QuorumqError, TopicNotFound
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
-from tests.simulation.consume.test_queue_policies_random import check
+from tests.simulation.consume.invariants import check
 from tests.simulation.loop import run_simulation
 from tests.simulation.queue_workers import check_replicas
 from tests.simulation.reading_harness import records_in

@@ -12,8 +12,8 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
 from tests.simulation.amqp.client import closes
 from tests.simulation.api.declared import Declared
+from tests.simulation.api.letters import hold
 from tests.simulation.api.secured import root
-from tests.simulation.api.test_routed_letters import hold
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.destinations.test_destination_rights import with_users
 from tests.simulation.mirrors.harness import two_sites
