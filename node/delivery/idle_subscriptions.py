@@ -379,7 +379,7 @@ class SubscriptionUseProbe:
     async def _use(self, local: LocalReplica, subscription_id: str) -> pb.SubscriptionUse:
         machine = local.store.machine
         if (queue := machine.queues.get(subscription_id)) is not None:
-            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
+            leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
             has_consumer = queue.sessions or queue.prepared or leader.supply.watchers
             if has_consumer or leader.lifetime.awaits_delayed():
                 return pb.SubscriptionUse(is_used=True)

@@ -76,7 +76,7 @@ class DeadLetterCheck:
         queue = local.store.machine.queues.get(row.subscription_id)
         if queue is None or not (queue.dead_letters or self._has_target(row)):
             return True
-        _, leader = self._find_queue(local.group_id, row.subscription_id)
+        leader = self._find_queue(local.group_id, row.subscription_id)
         letters = leader.dead_letters
         end = local.store.machine.stable_offset
 

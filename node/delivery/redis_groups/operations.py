@@ -93,13 +93,12 @@ class RedisGroupLeader:
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         if local.store.machine.queues.get(subscription_id) is None:
             await local.group.read_index()  # A deposed leader may have missed its creation.
-        _, leader = self._find_known(local.group_id, subscription_id)
-        return leader
+        return self._find_known(local.group_id, subscription_id)
 
     def _view(self, local: LocalReplica, subscription_id: str) -> tuple[Queue, QueueLeader | None]:
         return view_queue(self._router.catalog, self._find_known, local, subscription_id)
 
-    def _find_known(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
+    def _find_known(self, group_id: int, subscription_id: str) -> QueueLeader:
         """Finds the queue's leader. Raises LeaderNotReady, which the router retries, if it has
         none."""
         try:

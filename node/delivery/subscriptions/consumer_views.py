@@ -78,7 +78,7 @@ class ConsumerViews:
         self, local: LocalReplica, request: pb.ReleaseLeasesRequest
     ) -> pb.ReleaseLeasesResponse:
         """Releases the leases on behalf of their consumers."""
-        _, leader = self.find(local.group_id, request.subscription)
+        leader = self.find(local.group_id, request.subscription)
         queue = leader.queue
         lease_ids = dict.fromkeys(lease.lease_id for lease in request.leases)
         group = Group(local.group_id, request.subscription)
@@ -120,7 +120,7 @@ class ConsumerViews:
             return _page(merged.values(), request)
         if stored_queue.group is not None:
             await in_turns(stored_queue.group.pending.update_counts())
-        _, leader = self.find(local.group_id, request.subscription)
+        leader = self.find(local.group_id, request.subscription)
         queue = leader.queue
         response = pb.ListSessionsResponse()
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
@@ -156,7 +156,7 @@ class ConsumerViews:
             if not await self.owners.kick(local, request):
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse()
-        _, leader = self.find(local.group_id, request.subscription_id)
+        leader = self.find(local.group_id, request.subscription_id)
         if (consumer := redis_views.consumer_of(leader.queue, request.session_id)) is not None:
             return await self._kick_redis_consumer(local, leader.queue, request, consumer)
         sessions = _sessions_by_id(leader.queue, request.session_id)

@@ -163,7 +163,7 @@ class AdminRecords:
         if request.waiting_dead_letters:
             count = await self._discard_letters_here(local, request.subscription)
             return pb.CancelRecordsResponse(discarded_dead_letters=count)
-        _, leader = self._find(local.group_id, request.subscription)
+        leader = self._find(local.group_id, request.subscription)
         machine = local.store.machine
         response = pb.CancelRecordsResponse()
         for record in request.records:
@@ -188,7 +188,7 @@ class AdminRecords:
 
     async def _discard_letters_here(self, local: LocalReplica, subscription_id: str) -> int:
         await self._router.ensure_machine_version(local, features.OWED_LETTERS)
-        _, leader = self._find(local.group_id, subscription_id)
+        leader = self._find(local.group_id, subscription_id)
         if not (end_number := leader.dead_letters.waiting_below):
             return 0
         purge = PurgeQueue(local.store.stamp(), subscription_id, 0, letters_below=end_number)

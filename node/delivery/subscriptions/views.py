@@ -117,7 +117,7 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> OpenConsumer:
         """Returns the session with exclusive use of the queue, or an empty message."""
-        _, leader = self._find(local.group_id, request.name)
+        leader = self._find(local.group_id, request.name)
         number = leader.queue.session_numbers.get(leader.consumers.presence.exclusive_session_id)
         if number is None:
             return OpenConsumer()
@@ -136,7 +136,7 @@ class SubscriptionViews:
         if request.refresh and local.store.machine.queues.get(request.name):
             # This node's catalog may not have the subscription yet.
             with suppress(TimeoutError, RequestRefused):
-                _, leader = self._find(local.group_id, request.name)
+                leader = self._find(local.group_id, request.name)
                 async with asyncio.timeout(_REFRESH_S):
                     await leader.refresh()
         progress = progress_of(local, stored_id(self._router.catalog, local, request.name))
@@ -163,7 +163,7 @@ class SubscriptionViews:
         await local.group.read_index()
         end = await await_purge_end(local.store)
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
-            _, leader = self._find(local.group_id, request.subscription)
+            leader = self._find(local.group_id, request.subscription)
             purge = commands.PurgeQueue(local.store.stamp(), request.subscription, end)
             reply = await propose(local, purge)
             assert isinstance(reply, commands.QueueSought), f"{reply}"
@@ -180,7 +180,7 @@ class SubscriptionViews:
         require_writable(self._router.catalog, local.topic)
         machine = local.store.machine
         if machine.queues.get(subscription_id) is not None:
-            _, leader = self._find(local.group_id, subscription_id)
+            leader = self._find(local.group_id, subscription_id)
             seek = commands.SeekQueue(
                 local.store.stamp(), subscription_id, offset, cause is Cause.PURGE
             )

@@ -221,7 +221,8 @@ class ImpactEstimator:
             )
             is_used = False
         else:
-            local, leader = self._find_queue(local.group_id, request.subscription_id)
+            leader = self._find_queue(local.group_id, request.subscription_id)
+            local = leader.local
             queue = leader.queue
             is_used = bool(queue.sessions or leader.supply.watchers)
         if queue is None:

@@ -313,7 +313,7 @@ async def test_idle_long_polls_leave_the_leader_alone_but_miss_nothing(cluster: 
     await asyncio.sleep(10.0)
     registry = leading_node(cluster).services._consuming.dispatchers
     (state,) = cluster.leader(group_of(cluster)).store.machine.queues
-    _, leader = registry.queue_leader(group_of(cluster), state.subscription_id)
+    leader = registry.queue_leader(group_of(cluster), state.subscription_id)
     before = leader.lifetime.pull_count
     await asyncio.sleep(20.0)
     assert leader.lifetime.pull_count - before <= 6

@@ -89,7 +89,7 @@ class TraceOperations:
 
         def find_leader(subscription_id: str) -> QueueLeader | None:
             try:
-                return self.find_queue(local.group_id, subscription_id)[1]
+                return self.find_queue(local.group_id, subscription_id)
             except (RequestRefused, NotLeader):
                 return None
 

@@ -78,7 +78,7 @@ class ConsumerTable:
         return any(is_pooled for _, is_pooled in self._groups)
 
     def unpooled(self) -> Iterator[AttachedConsumer]:
-        """Yields the pulls, and the consumers on nodes of earlier releases."""
+        """Yields the pulls."""
         for (_, is_pooled), group in self._groups.items():
             if not is_pooled:
                 yield from group.members
@@ -311,9 +311,9 @@ class ConsumerTable:
     ) -> None:
         """Notifies consumers of the records that no supply report announces to them.
 
-        Pulls and consumers on nodes of earlier releases do not follow supply reports, and a record
-        that was too large for some consumers concerns only the others. An isolated consumer keeps
-        its credit here only while the queue `has_suspects` that it may lease now.
+        Pulls do not follow supply reports, and a record that was too large for some consumers
+        concerns only the others. An isolated consumer keeps its credit here only while the queue
+        `has_suspects` that it may lease now.
         """
         changed, self._changed = self._changed, {}
         for (limits, is_pooled), group in self._groups.items():

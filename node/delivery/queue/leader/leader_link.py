@@ -38,7 +38,7 @@ from node.store.replica.rows import row_bytes
 from node.store.storage.record_index import RecordRow
 from node.v1 import consume_pb2 as pb
 
-FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
+FindQueue = Callable[[int, str], QueueLeader]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
 HandleResponse = Callable[[pb.ConsumeLinkResponse], Wait | None]
 _Outcomes = asyncio.Future[bytes]
@@ -130,7 +130,7 @@ class LeaderLink:
     def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
         self._detach(request.partition)
         try:
-            _, leader = self._find(request.group_id, opened.subscription_id)
+            leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return
@@ -185,7 +185,7 @@ class LeaderLink:
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)
         try:
-            _, leader = self._find(request.group_id, opened.subscription_id)
+            leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return

@@ -102,8 +102,8 @@ class DispatcherRegistry:
         require_writable(self._router.catalog, local.topic)
         return self._dispatcher(local)
 
-    def queue_leader(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
-        """Returns the replica and the leader of a queue.
+    def queue_leader(self, group_id: int, subscription_id: str) -> QueueLeader:
+        """Returns the leader of a queue.
 
         Raises NotLeader, or RequestRefused with SUBSCRIPTION_NOT_FOUND. A subscription that was
         just created through another node causes NO_LEADER instead, which callers retry.
@@ -115,7 +115,7 @@ class DispatcherRegistry:
             raise RequestRefused("NO_LEADER", text)
         if dispatcher.local.store.machine.queues.get(subscription_id) is None:
             self._refuse_if_opening(dispatcher.local, subscription_id)
-        return dispatcher.local, dispatcher.queue(subscription_id)
+        return dispatcher.queue(subscription_id)
 
     def resting_leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader | None:
         """See `Dispatcher.resting_leader`. It does not delay the unloading of an instance."""
@@ -290,7 +290,7 @@ def view_queue(
 ) -> tuple[Queue, QueueLeader | None]:
     """Returns the queue, and its leader unless the topic is read-only. Raises what `find` does."""
     if read_only_refusal(catalog, local.topic) is None:
-        _, leader = find(local.group_id, subscription_id)
+        leader = find(local.group_id, subscription_id)
         return leader.queue, leader
     machine = local.store.machine
     if (queue := machine.queues.get(stored_id(catalog, local, subscription_id))) is None:

@@ -375,7 +375,7 @@ class PullService:
     async def _probe_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         await leader.record_pull()
         holds = request.session_id in leader.queue.session_numbers
         if request.HasField("selective") and not holds:
@@ -396,7 +396,7 @@ class PullService:
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         """Durably extends the leases of the caller's sessions, and then serves the probe."""
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue = leader.queue
         settle = own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
@@ -417,7 +417,7 @@ class PullService:
     ) -> own.PullLookResponse:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue = leader.queue
         leases = list[int]()
         for number in leader.consumers.sessions_of(request.caller):
@@ -432,7 +432,7 @@ class PullService:
     ) -> own.PullPartitionResponse:
         """Attaches the pull as a consumer for as long as it takes to lease it records."""
         session_id = request.consumer.session_id
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         await leader.record_pull()
         served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
@@ -472,7 +472,7 @@ class PullService:
     async def _abandon_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
         return own.CloseSessionResponse(
             was_open=await leader.registered_pulls.release(request.session_id)

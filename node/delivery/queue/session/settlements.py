@@ -120,7 +120,7 @@ class SettlementForwarder:
     async def _heartbeats_here(
         self, local: LocalReplica, request: own.Heartbeats
     ) -> own.ConsumerAlive:
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         silences = iter(request.silent_ms)
         for session_id in request.session_ids:
             leader.sessions.record_heartbeat(session_id, next(silences, 0))
@@ -129,12 +129,12 @@ class SettlementForwarder:
     async def _settle_here(
         self, local: LocalReplica, request: own.SettleRequest
     ) -> own.SettleResponse:
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         return own.SettleResponse(outcomes=await leader.settle(request))
 
     async def _close_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         was_open = await leader.sessions.closings.close(request.session_id)
         return own.CloseSessionResponse(was_open=was_open)

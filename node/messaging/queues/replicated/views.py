@@ -88,7 +88,7 @@ class QueueViews:
             local.moves_back()
             await propose(local, opening)
         try:
-            _, leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
+            leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         except RequestRefused as refused:
             if refused.reason != "NO_LEADER":
                 raise
@@ -98,7 +98,7 @@ class QueueViews:
         if not leader.lifetime.abandon_if_due() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
         # The leader may have changed during these waits.
-        _, leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, subscription_id)
         if leader.lifetime.abandon_if_due():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)
