@@ -138,13 +138,15 @@ class _Claims:
         self._woken.set()
         return records
 
+    def keep(self, is_wanted: Callable[[FetchSource], bool]) -> None:
+        self.records = {one: records for one, records in self.records.items() if is_wanted(one)}
+
 
 class _QueueWaiter:
     """Represents a fetch in the demand pool of one queue. It implements `Waiter`."""
 
     priority = 0
     is_selective = False
-    claims: _Claims  # It is set whenever the waiter enters the pool.
 
     def __init__(self, session_id: str, pool: DemandPool, sources: dict[int, FetchSource]) -> None:
         self.session_id = session_id
@@ -152,15 +154,20 @@ class _QueueWaiter:
         self.sources = sources  # by partition
         self.partitions = frozenset(sources)
 
+    def enter_pool(self, claims: _Claims) -> None:
+        """Has the pool's offers added to `claims`, now or later."""
+        self._claims = claims
+        self.pool.add(self)
+
     def offer(self, partition: int, records: int, ways: int) -> int:
         """Takes all that it can, because several small pulls cost more than one. It also claims
         the probable rest of a batch, for which another fetch would pull in vain."""
         source = self.sources[partition]
-        claimed = self.claims.add(source, self.pool.unclaimed(partition))
+        claimed = self._claims.add(source, self.pool.unclaimed(partition))
         return claimed + source.excess if claimed else 0
 
     def offer_suspect(self, partition: int) -> bool:
-        return self.claims.add(self.sources[partition], 1) > 0
+        return self._claims.add(self.sources[partition], 1) > 0
 
 
 _Waiters = dict[str, _QueueWaiter]  # by subscription id
@@ -226,7 +233,7 @@ class QueueFetcher:
             until = now + max(wait_s, _FIRST_PROBE_S if self._probing else 0)
             while (claims := await self._await_claims(waiters, records, until)).records:
                 async with self.leasing:
-                    claims.records = {one: n for one, n in claims.records.items() if may_lease(one)}
+                    claims.keep(may_lease)
                     if leased := await self._pull_claimed(claims, limits, waiters):
                         yield leased
                         return
@@ -264,8 +271,7 @@ class QueueFetcher:
         claims = _Claims(records, self._woken)
         try:
             for waiter in waiters.values():
-                waiter.claims = claims
-                waiter.pool.add(waiter)  # The pool calls `offer`, now or later.
+                waiter.enter_pool(claims)
             if not claims.records:
                 for source in self._holding:
                     if source.is_settling and source.refills_left and _is_fetched(source, waiters):
