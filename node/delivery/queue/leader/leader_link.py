@@ -38,7 +38,7 @@ from node.store.replica.rows import row_bytes
 from node.store.storage.record_index import RecordRow
 from node.v1 import consume_pb2 as pb
 
-FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
+FindQueue = Callable[[int, str], QueueLeader]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
 HandleResponse = Callable[[pb.ConsumeLinkResponse], Wait | None]
 _Outcomes = asyncio.Future[bytes]
@@ -130,7 +130,7 @@ class LeaderLink:
     def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
         self._detach(request.partition)
         try:
-            _, leader = self._find(request.group_id, opened.subscription_id)
+            leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return
@@ -185,7 +185,7 @@ class LeaderLink:
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)
         try:
-            _, leader = self._find(request.group_id, opened.subscription_id)
+            leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
             self._reject(request.partition, error)
             return
@@ -198,7 +198,7 @@ class LeaderLink:
         self._reports.pop(partition, None)
         if partition in self._watches:
             leader, watcher = self._watches.pop(partition)
-            leader.supply.watchers.pop(watcher, None)
+            leader.supply.unwatch(watcher)
             leader.registered_pulls.withdraw_all(self)
 
     def _register_pull(self, request: pb.ParkPull) -> None:
@@ -327,7 +327,7 @@ class AttachedPartition:
             response = self._delivery(lease_id, lease, stored)
         except (CorruptEntry, CorruptRow) as error:
             return partial(self._deliver_repaired, lease_id, handle, error)
-        self.consumer.pace.sent_at = asyncio.get_running_loop().time()
+        self.consumer.pace.note_delivery(asyncio.get_running_loop().time())
         if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
             return partial(_hand_over_slowly, response, handle)
         return handle(response)

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 
 from cluster.api import NotLeader, ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.base.background.timing import wait_until
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.work.budget import LARGE_BYTES
@@ -29,7 +30,7 @@ from node.delivery.queue.leader.leader_link import AttachedPartition
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registered_pulls import COLLECT_S, PullConsumer
 from node.delivery.queue.leader.registry import DispatcherRegistry
-from node.delivery.queue.leader.settle_calls import release_request
+from node.delivery.queue.leader.settle_calls import add_extension, release_request
 from node.delivery.queue.receipts import receipts_of
 from node.delivery.queue.scheduling.attached import OPENING, limits_of
 from node.delivery.queue.session.demand import LOW_PRIORITY_EVERY
@@ -81,7 +82,6 @@ class _Search:
     has_idle_expiry: bool  # which its leader measures, and so must see the pull wait
     leasing_group_id: int = 0  # where the request may hold records
     errors: dict[int, RequestRefused] = field(default_factory=dict)
-    unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
 
     @property
     def relies_on_reports(self) -> bool:
@@ -111,28 +111,11 @@ class PullService:
     def __post_init__(self) -> None:
         self._polls: dict[LongPoll, None] = {}
         self.tasks.start(self._follow_draining(), name="end long polls")
-        self._probe = self.router.offer(
-            "queue.pull_look",
-            self._probe_here,
-            relays=True,
-        )
-        # It is a separate operation, so that releases without session timeouts reject it.
-        self._renew = self.router.offer(
-            "queue.pull_renew",
-            self._renew_here,
-            relays=True,
-        )
-        self._pull = self.router.offer(
-            "queue.pull",
-            self._pull_here,
-            changes=True,
-            relays=True,
-        )
+        self._probe = self.router.offer("queue.pull_look", self._probe_here, relays=True)
+        self._renew = self.router.offer("queue.pull_renew", self._renew_here, relays=True)
+        self._pull = self.router.offer("queue.pull", self._pull_here, changes=True, relays=True)
         self._abandon = self.router.offer(
-            "queue.pull_abandon",
-            self._abandon_here,
-            changes=True,
-            relays=True,
+            "queue.pull_abandon", self._abandon_here, changes=True, relays=True
         )
         self._take_over = self.router.offer(
             "queue.pull_take_over", self._take_over_here, relays=True
@@ -296,10 +279,7 @@ class PullService:
             tasks.start(self._probe_periodically(search, poll), name="probe")
             if search.follows_growth:
                 tasks.start(self._follow_growth(search, poll, tasks, until), name="growth")
-            polled = search.partitions if search.waits_at_leaders else search.unreported
-            for partition in polled:
-                waiting = self._wait_at_leader(search, poll, partition, until)
-                tasks.start(waiting, name=str(partition))
+            self._wait_at_leaders(search, poll, search.partitions, tasks, until)
             while (candidate := await poll.next_partition(until)) is not None:
                 partition, poll.request.is_offered = candidate
                 leased = await self._pull_from(search, partition, poll.request)
@@ -316,9 +296,18 @@ class PullService:
             search.topic = topic
             search.partitions = [*search.partitions, *added]
             poll.add_partitions(added)
-            if not search.waits_at_leaders:
-                continue
-            for partition in added:
+            self._wait_at_leaders(search, poll, added, tasks, until)
+
+    def _wait_at_leaders(
+        self,
+        search: _Search,
+        poll: LongPoll,
+        partitions: Iterable[int],
+        tasks: TaskGroup,
+        until: float,
+    ) -> None:
+        if search.waits_at_leaders:
+            for partition in partitions:
                 waiting = self._wait_at_leader(search, poll, partition, until)
                 tasks.start(waiting, name=str(partition))
 
@@ -342,12 +331,12 @@ class PullService:
     async def _wait_at_leader(
         self, search: _Search, poll: LongPoll, partition: int, until: float
     ) -> None:
-        """Polls a leader that measures idleness, searches for a selector, or sends no reports."""
+        """Polls a leader that measures idleness, or searches for a selector."""
         probe = own.PullLookRequest()
         loop = asyncio.get_running_loop()
         probe.MergeFrom(search.probe)
         group_id = search.topic.group_ids[partition]
-        while search.waits_at_leaders or partition in search.unreported:
+        while True:
             probe.wait_ms = max(0, int(1000 * min(_PROBE_S, until - loop.time())))
             with contextlib.suppress(RequestRefused):  # the periodic probe reports it
                 within = Deadline(_PROBE_S + _LATE_S)
@@ -376,9 +365,6 @@ class PullService:
             if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
                 raise refused
             await asyncio.sleep(_PAUSE_S)
-        search.unreported = [
-            p for p, answer in responses.items() if not answer.HasField("priority")
-        ]
         ready = [partition for partition, answer in responses.items() if answer.has_records]
         if search.by_priority:
             ready.sort(key=lambda partition: -responses[partition].priority)
@@ -389,11 +375,8 @@ class PullService:
     async def _probe_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
-        leader.lifetime.pull_count += 1
-        local.pulls.add(request.subscription_id)
-        if leader.idle_mark.is_set:
-            await leader.idle_mark.record_use()
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        await leader.record_pull()
         holds = request.session_id in leader.queue.session_numbers
         if request.HasField("selective") and not holds:
             return await _probe_selectively(leader, request)
@@ -401,11 +384,8 @@ class PullService:
             await _refresh_supply(leader)
             leader.planner.check_store()
         if request.wait_ms and not holds:
-            leader.lifetime.waiting_pulls += 1
-            try:
+            with leader.lifetime.pull_waiting():
                 await leader.supply.wait_for_report(request.wait_ms / 1000)
-            finally:
-                leader.lifetime.waiting_pulls -= 1
         return own.PullLookResponse(
             holds=holds,
             has_records=_has_records(leader),
@@ -416,24 +396,20 @@ class PullService:
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         """Durably extends the leases of the caller's sessions, and then serves the probe."""
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue = leader.queue
         settle = own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
         for number in leader.consumers.sessions_of(request.caller):
             for lease_id in queue.leases_of[number]:
                 lease = queue.leases[lease_id]
-                entry = len(settle.extended) // 2
                 if bits := overdue(lease, until_ms - 1):
                     # Records that were extended further keep their deadlines.
-                    if bits != lease.bits:
-                        for first, last in inclusive_ranges(lease.base_offset, bits):
-                            settle.extended_ranges.extend((entry, first, last - first + 1))
-                    settle.extended.extend((lease_id, request.lease_ms))
+                    due = () if bits == lease.bits else inclusive_ranges(lease.base_offset, bits)
+                    ranges = ((first, last - first + 1) for first, last in due)
+                    add_extension(settle, lease_id, request.lease_ms, ranges)
         if settle.extended:
-            outcomes = leader.settle(settle)
-            leader.wake()
-            await outcomes
+            await _settle_at_once(leader, settle)
         return await self._probe_here(local, request)
 
     async def _take_over_here(
@@ -441,7 +417,7 @@ class PullService:
     ) -> own.PullLookResponse:
         """Releases the leases of the caller's other sessions, and then serves the probe. The
         consumer has survived whatever ended them, so no attempt fails."""
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue = leader.queue
         leases = list[int]()
         for number in leader.consumers.sessions_of(request.caller):
@@ -456,11 +432,8 @@ class PullService:
     ) -> own.PullPartitionResponse:
         """Attaches the pull as a consumer for as long as it takes to lease it records."""
         session_id = request.consumer.session_id
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
-        leader.lifetime.pull_count += 1
-        local.pulls.add(request.consumer.subscription_id)
-        if leader.idle_mark.is_set:
-            await leader.idle_mark.record_use()
+        leader = self.dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
+        await leader.record_pull()
         served = await leader.registered_pulls.collect(request)
         is_repeat = leader.sessions.may_hold_records(session_id)
         if not (served or is_repeat or await _may_find_records(leader, request)):
@@ -478,7 +451,7 @@ class PullService:
                 skipped = record_skipped(consumer.limits, local.partition, offset)
                 answer.records_skipped.append(skipped)
         finally:
-            leader.supply.pulls.remove(consumer)
+            leader.supply.remove_pull(consumer)
             leader.sessions.detach(consumer)
         if consumer.detached is not None:
             if consumer.detached.reason == "SESSION_EXPIRED":
@@ -499,7 +472,7 @@ class PullService:
     async def _abandon_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
+        leader = self.dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
         return own.CloseSessionResponse(
             was_open=await leader.registered_pulls.release(request.session_id)
@@ -579,7 +552,11 @@ def sessions_of(session_id: str) -> str:
 
 async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) -> None:
     extended = [number for lease_id in lease_ids for number in (lease_id, lease_ms)]
-    outcomes = leader.settle(own.SettleRequest(extended=extended))
+    await _settle_at_once(leader, own.SettleRequest(extended=extended))
+
+
+async def _settle_at_once(leader: QueueLeader, request: own.SettleRequest) -> None:
+    outcomes = leader.settle(request)
     leader.wake()
     await outcomes
 
@@ -590,9 +567,9 @@ def _attach(leader: QueueLeader, request: own.PullPartitionRequest) -> PullConsu
     pull = PullConsumer(request, leader.local.partition, leader.wake)
     if request.consumer.key_runs:
         # Otherwise the pull would miss the newest records of its key.
-        leader.scheduler.is_classifying_all = True
+        leader.scheduler.classify_all()
     leader.attach(pull)
-    leader.supply.pulls.add(pull)
+    leader.supply.add_pull(pull)
     return pull
 
 
@@ -638,19 +615,14 @@ async def _probe_selectively(
             can_lease = leader.scheduler.plan.capacity > 0 and not leader.sessions.choose_active()
             return can_lease and scan.has_match
 
-        leader.lifetime.waiting_pulls += 1
         leader.wake()
-        try:
+        with leader.lifetime.pull_waiting(), contextlib.suppress(TimeoutError):
             async with asyncio.timeout(request.wait_ms / 1000 or _SEARCH_S):
                 while not leader.has_ended:
                     await leader.supply.next_update()
                     is_over = scan.has_match or targeting.is_exhausted(scan)
                     if has_records() or (is_over and not request.wait_ms):
                         break
-        except TimeoutError:
-            pass
-        finally:
-            leader.lifetime.waiting_pulls -= 1
         leader.planner.check_store()
         head = scan.matches.head()
         return own.PullLookResponse(has_records=has_records(), priority=-head[0] if head else 0)
@@ -679,15 +651,14 @@ async def _refresh_supply(leader: QueueLeader) -> None:
 
 async def _await_grants(consumer: PullConsumer) -> None:
     """Returns when the consumer's leases are committed, or the leader has nothing for it."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_GRANT_S):
-            while consumer.has_backlog and not (
-                consumer.unsent or consumer.skipped or consumer.detached
-            ):
-                if not (consumer.has_credit or consumer.is_in_flight):
-                    break  # It was granted records of an Append that stored nothing.
-                consumer.changed.clear()
-                await consumer.changed.wait()
+
+    def is_answered() -> bool:
+        if consumer.unsent or consumer.skipped or consumer.detached or not consumer.has_backlog:
+            return True
+        # It may have been granted records of an Append that stored nothing.
+        return not (consumer.has_credit or consumer.is_in_flight)
+
+    await wait_until(is_answered, consumer.changed, _GRANT_S)
     consumer.allow(own.Allow())
     while (consumer.is_in_flight or consumer.phase is OPENING) and not consumer.detached:
         consumer.changed.clear()
