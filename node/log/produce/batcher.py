@@ -1,12 +1,19 @@
 """Sends the publisher's records to one partition, one batch at a time.
 
+    IDLE ─► DUE ─► OFFERING ─► SENT ─► DUE, GATHERING, AWAITING_GROUP or IDLE
+      │      ├─► AWAITING_WINDOW ─► DUE
+      │      └─► PAUSED ─► DUE or OFFERING
+      └─► AWAITING_GROUP ─► SENT_WITH_GROUP ─► DUE, AWAITING_GROUP or IDLE
+
+A new record can also end GATHERING or AWAITING_GROUP, and makes the batcher DUE.
+
 A *shipment* is the batch in flight. An *identity* is a producer id with its next sequence number,
 by which the partition recognizes a repeated batch. The cycle is `_advance`, `_store`, `_send`, and
 then `_stored` or `_refused`.
 
-Before `_store`, a batch may wait for three things: for the node's FanOutWindow if it has only
-copies of wide fan-outs, for memory in the sending budget, and briefly for more records, which is
-called *gathering*.
+*Copies* are records that the GroupBatcher sends together with those of other topics. They wait
+behind the ordinary records, and are *unpacked* into such if one follows them, or if their shared
+group has not stored them.
 """
 
 from __future__ import annotations
@@ -15,9 +22,10 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from cluster.api import ControllerUnavailable
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -35,6 +43,7 @@ from node.base.work.steps import Steps, in_turns
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow, WindowTicket
+from node.log.produce.group_copies import CopyBacklog, CopyBatch, GroupCopies, Lane
 from node.log.produce.identity_retry import final_refusal, is_identity_lost
 from node.log.produce.overflow import Overflow, overflow_of
 from node.log.produce.proposing import MEMORY_LIMIT
@@ -43,6 +52,7 @@ from node.log.produce.publications import (
     Outcome,
     PendingRecord,
     PublishedRecord,
+    timed_out,
 )
 from node.log.produce.send_queues import draining
 from node.log.produce.service import ProduceService
@@ -74,6 +84,25 @@ _SMALL_BATCH_RECORDS = range(4, 200)
 _SMALL_BATCH_BYTES_MAX = 128 << 10
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
 _data_of = attrgetter("data")
+
+
+class State(Enum):
+    IDLE = auto()
+    DUE = auto()  # `_advance` is running or scheduled.
+    GATHERING = auto()  # The next batch waits briefly for more records.
+    AWAITING_WINDOW = auto()  # All records are copies of wide fan-outs; see FanOutWindow.
+    PAUSED = auto()  # A task waits for memory, disk space or a producer id, or checks a batch.
+    OFFERING = auto()  # The send queue has not returned from taking the batch.
+    SENT = auto()  # The send queue has the batch.
+    AWAITING_GROUP = auto()  # Only copies wait, and the batcher has joined their lanes.
+    SENT_WITH_GROUP = auto()  # A request of the GroupBatcher has the first copies.
+
+
+class _Gathering(NamedTuple):
+    """Ends when `expected` records wait, or when the timer fires."""
+
+    expected: int
+    timer: asyncio.Handle
 
 
 @dataclass(slots=True, eq=False)
@@ -110,6 +139,7 @@ class BatcherContext:
     # The copies of a routed message share their bytes only until they are put into batches.
     sending_budget: Budget
     partition_bytes_max: int
+    join_lane: Callable[[Lane, PartitionBatcher], None]
 
 
 class PartitionBatcher:
@@ -123,73 +153,88 @@ class PartitionBatcher:
 
     A batch that nothing delays is sent and answered by plain calls. Only waiting takes a task.
     That is why this is not a Coalescer, whose task would add latency to every lone record.
+
+    Invariants:
+
+    - The order is: the batch or the copies in flight, `_waiting`, and the waiting `_copies`.
+    - `_gathering` is set only in GATHERING, and `_offered` only in OFFERING and SENT.
+    - `_ticket` is set from AWAITING_WINDOW until that batch is answered.
+    - `budget` is closed from a refusal for a full disk until a batch gets another answer.
+
+    `release` is called when the batcher is idle after copies, and may discard it.
     """
 
     def __init__(
-        self, node: BatcherContext, topic_number: int, partition: int, ids: ProducerIds | None
+        self,
+        node: BatcherContext,
+        topic_number: int,
+        partition: int,
+        ids: ProducerIds | None,
+        identity: tuple[int, int],
+        release: Callable[[], None],
     ) -> None:
         self.budget = Budget(bytes_max=node.partition_bytes_max)
-        self.on_idle: Callable[[], None] | None = None  # It is called once.
+        self.topic_number = topic_number
         self._node = node
-        self._topic_number = topic_number
         self._partition = partition
         self._producer_ids = ids
-        self._ticket: WindowTicket | None = None  # in the node's fan-out window
-        self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
-        self._waiting: deque[PendingRecord] = deque()
-        self._is_busy = False  # `_advance` is running, or will be called again
-        self._is_sending = False  # The send queue has not returned from taking a batch.
-        self._producer_id = 0  # 0 means that the next batch needs a new one
-        self._sequence = 0
-        self._records_max = RECORDS_MAX  # of the next batch
-        self._checked: _Shipment | None = None  # validated by `_check_slowly`, for `_store`
-        self._offered: tuple[_Shipment, ProducedBatch] | None = None  # in the send queue
-        self._is_waiting_for_disk = False
-        self._gathering: asyncio.Handle | None = None  # the timer that ends the gathering
-        self._expected = 0  # the number of records that end the gathering
+        self._release = release
         self._loop = asyncio.get_running_loop()
+
+        self._state = State.IDLE
+        self._gathering: _Gathering | None = None
+        self._ticket: WindowTicket | None = None
+        self._offered: tuple[_Shipment, ProducedBatch] | None = None
+
+        self._waiting: deque[PendingRecord] = deque()
+        self._copies = CopyBacklog()
+        self._direct_records = 0  # unanswered records, except the copies of wide fan-outs
+        self._records_max = RECORDS_MAX  # of the next batch
+        self._producer_id, self._sequence = identity  # With id 0, the next batch needs a new one.
 
     @property
     def is_idle(self) -> bool:
-        return not (self._is_busy or self.budget.requests)
+        return self._state is State.IDLE and not self._waiting
 
     @property
     def identity(self) -> tuple[int, int]:
         """The producer id and the next sequence, with which an idle batcher can be continued."""
         return self._producer_id, self._sequence
 
-    @identity.setter
-    def identity(self, value: tuple[int, int]) -> None:
-        self._producer_id, self._sequence = value
+    def full_budget(self, bytes_max: float) -> Budget | None:
+        """Returns a budget that callers have to wait for. `bytes_max` lowers the limits."""
+        if not self.budget.fits(1) or self.budget.bytes > bytes_max:
+            return self.budget
+        copies = self._copies
+        if copies.waiting or copies.sent:
+            # More than one batch could not be unpacked in one step.
+            fills_batch = copies.waiting_bytes >= min(BATCH_BYTES_MAX, self.budget.bytes_max)
+            if fills_batch or self._node.budget.bytes > bytes_max:
+                return self._node.budget
+        return None
 
     def add(self, record: PendingRecord) -> None:
         """The caller must `flush` after its last record."""
+        if self._copies.waiting:
+            for copy in self._copies.unpack_waiting():
+                self._queue(copy)
+        self._queue(record)
+
+    def _queue(self, record: PendingRecord) -> None:
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.take(size)
         self._node.budget.take(size)
         self._waiting.append(record)
         if record.publication.fan_out is None:
             self._direct_records += 1
-            if self._ticket is not None and not self._ticket.admitted.done():
-                self._ticket.admitted.set_result(None)  # It must not wait for others' copies.
+            if self._ticket is not None:
+                self._ticket.skip_queue()  # It must not wait for others' copies.
 
-    @property
-    def waiting_records(self) -> int:
-        return len(self._waiting)
-
-    def hold(self) -> None:
-        """Keeps an idle batcher from sending, while the GroupBatcher sends earlier records."""
-        assert self.is_idle, "two batches of one partition are in flight"
-        self._is_busy = True
-
-    def resume(self, later_records: int) -> None:
-        """Ends the hold, and moves the first `later_records` waiting records to the back."""
-        self._waiting.rotate(-later_records)
-        self._loop.call_soon(self._advance)
-
-    def refuse_waiting(self, why: RequestRefused) -> None:
-        while self._waiting:
-            self._finish(self._waiting.popleft(), why)
+    def stop(self, why: RequestRefused) -> None:
+        """Refuses the records and the copies that are not sent yet."""
+        while self._copies.waiting:
+            self._copies.waiting[0].fail(why)
+        self._refuse_waiting(why)
 
     def end_withdrawn(self) -> None:
         """Stops repeating the current batch if all its records have been withdrawn."""
@@ -200,11 +245,62 @@ class PartitionBatcher:
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
-        if self._gathering is not None and len(self._waiting) >= self._expected:
-            self._gathering.cancel()
+        if self._state is State.IDLE or self._state is State.AWAITING_GROUP:
             self._advance()
-        elif not self._is_busy:
+        elif self._gathering is not None and len(self._waiting) >= self._gathering.expected:
+            self._gathering.timer.cancel()
             self._advance()
+
+    # --- copies that the GroupBatcher sends ------------------------------------------------------
+
+    @property
+    def copy_bytes(self) -> int:
+        return self._copies.waiting_bytes
+
+    def add_copies(self, copies: GroupCopies, topic: Topic) -> None:
+        self._copies.add(copies, topic)
+        if self._state is State.IDLE or self._state is State.AWAITING_GROUP:
+            self._state = State.AWAITING_GROUP
+            self._node.join_lane(copies.lane, self)
+
+    def next_copies(self) -> tuple[CopyBatch, int]:
+        """Returns the copies that may be sent now, if there are any, and their size."""
+        if self._state is State.AWAITING_GROUP:
+            if self._copies.waiting:
+                return self._copies.next_batch(RECORDS_MAX, BATCH_BYTES_MAX)
+            self._follow_copies()  # They have timed out.
+        return (), 0
+
+    def send_copies(self, batch: CopyBatch, size: int) -> None:
+        """Takes the result of `next_copies`. One of the next three methods must follow."""
+        self._state = State.SENT_WITH_GROUP
+        self._copies.send(batch, size)
+
+    def copies_stored(self) -> None:
+        for copies in self._copies.take_sent():
+            copies.remove_topic(self._copies)
+        self._follow_copies()
+
+    def copies_unanswered(self) -> None:
+        for copies in self._copies.take_sent():
+            copies.refuse(self._copies, timed_out(may_be_stored=True))
+        self._follow_copies()
+
+    def copies_returned(self) -> None:
+        """Sends the copies again in a batch of their own, which gets its reason or its retries."""
+        later, self._waiting = self._waiting, deque()
+        for copies in self._copies.take_sent():
+            for record in copies.unpack(self._copies):
+                self._queue(record)
+        self._waiting += later
+        self._follow_copies()
+
+    def _follow_copies(self) -> None:
+        self._continue()
+        if self._state is State.IDLE:
+            self._release()
+
+    # --- batches of its own ----------------------------------------------------------------------
 
     def _gathering_s(self, stored: _Shipment, expected: int) -> float:
         """Returns how long the next batch may wait until it has `expected` records, which is the
@@ -219,7 +315,7 @@ class PartitionBatcher:
             return min(_GATHER_S_MAX, _GATHER_S_PER_CALL * expected) if is_backlog else 0
         if expected not in _SMALL_BATCH_RECORDS or self.budget.bytes > _SMALL_BATCH_BYTES_MAX:
             return 0
-        if self.on_idle is not None or self._direct_records < expected:
+        if self._copies.waiting or self._direct_records < expected:
             return 0  # A fan-out waits for this batcher.
         answer_s = self._loop.time() - stored.sent_at
         batches = max(stored.node_batches, self._node.sending_budget.requests)
@@ -227,56 +323,80 @@ class PartitionBatcher:
             return 0
         return min(_CONGESTED_GATHER_S_MAX, answer_s / 2)
 
-    def _gather(self, expected: int, wait_s: float) -> None:
-        """Holds the next batch until `expected` records wait, or the time has passed."""
-        self._is_busy = True
-        self._expected = expected
-        self._gathering = self._loop.call_later(wait_s, self._advance)
-
     def _advance(self) -> None:
         """Starts the next batch, or begins to wait for the fan-out window or for memory."""
-        self._is_busy = True
+        self._state = State.DUE
         self._gathering = None
         while self._waiting:
-            topic = self._node.catalog.topic(self._topic_number)
+            topic = self._node.catalog.topic(self.topic_number)
             if topic is None or topic.is_hidden:
-                self.refuse_waiting(topic_deleted())
+                self._refuse_waiting(topic_deleted())
             elif self._ticket is None and not self._direct_records:
                 fan_out = self._waiting[0].publication.fan_out
                 group_id = topic.group_ids[self._partition]
+                self._state = State.AWAITING_WINDOW
                 self._ticket = self._node.window.enter(fan_out, group_id, self._next_bytes)
                 self._ticket.admitted.add_done_callback(lambda _: self._advance())
                 return
             elif not self._node.sending_budget.fits(1):
-                self._wait(self._node.sending_budget.given(), self._advance)
+                self._pause(self._node.sending_budget.given())
                 return
             else:
                 limits = settings_of(topic).limits
                 if records := self._take(limits):
-                    self._store(topic, records, limits)
+                    data = batch_of(list(map(_data_of, records)))
+                    shipment = _Shipment(topic, records, data, ingest_lone(data, limits))
+                    if shipment.ingested is not None or self._check(shipment, limits):
+                        self._store(shipment)
                     return
-        self._become_idle()
+        self._continue()
 
-    def _become_idle(self) -> None:
-        if self._ticket is not None or self._is_waiting_for_disk:
+    def _continue(self, gathering_s: float = 0, expected: int = 0) -> None:
+        """Turns to whatever comes next in the order, when nothing is in flight. It may first wait
+        `gathering_s` for `expected` records."""
+        if self._ticket is not None or self.budget.is_closed:
             self._leave_window()
-            self._set_waiting_for_disk(False)
-        self._is_busy = False
-        if self.on_idle is not None and not self._waiting:
-            self._loop.call_soon(self.on_idle)
-            self.on_idle = None
+            self.budget.set_closed(False)
+        if gathering_s and len(self._waiting) < expected:
+            self._state = State.GATHERING
+            timer = self._loop.call_later(gathering_s, self._advance)
+            self._gathering = _Gathering(expected, timer)
+        elif self._waiting:
+            self._state = State.DUE
+            self._loop.call_soon(self._advance)
+        elif self._copies.waiting:
+            self._state = State.AWAITING_GROUP
+            for lane in {copies.lane: None for copies in self._copies.waiting}:
+                self._node.join_lane(lane, self)
+        else:
+            self._state = State.IDLE
 
-    def _wait(self, work: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
-        """Runs `work` in a task, and continues with `then` unless the node is stopping."""
+    def _pause(self, work: Coroutine[Any, Any, _Shipment | None]) -> None:
+        """Runs `work` in a task, and then continues unless the node is stopping. The work may
+        return a batch that it has checked."""
 
-        def ended(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and task.exception() is None:
-                then()
+        def ended(task: asyncio.Task[_Shipment | None]) -> None:
+            if task.cancelled() or task.exception() is not None:
+                return
+            if (checked := task.result()) is None:
+                self._advance()
+            elif self._is_current(checked):
+                self._store(checked)
+            else:
+                self._put_back(*checked.records)
+                self._advance()
 
+        self._state = State.PAUSED
         try:
             self._node.tasks.start(work, name="publish").add_done_callback(ended)
         except TaskGroupClosing:
-            self.refuse_waiting(draining())
+            self._refuse_waiting(draining())
+
+    def _is_current(self, checked: _Shipment) -> bool:
+        """Returns whether `_advance` would send the same batch now."""
+        if any(record.publication.is_over for record in checked.records):
+            return False
+        return checked.topic == self._node.catalog.topic(self.topic_number)
 
     def _next_bytes(self) -> int:
         first_bytes = len(self._waiting[0].data) if self._waiting else 0
@@ -286,15 +406,6 @@ class PartitionBatcher:
         if self._ticket is not None:
             self._node.window.leave(self._ticket)
             self._ticket = None
-
-    def _set_waiting_for_disk(self, is_waiting: bool) -> None:
-        """Occupies the whole budget while the disk is full, so that callers wait for room."""
-        if is_waiting != self._is_waiting_for_disk:
-            self._is_waiting_for_disk = is_waiting
-            if is_waiting:
-                self.budget.take(self.budget.bytes_max)
-            else:
-                self.budget.give(self.budget.bytes_max)
 
     def _take(self, limits: BatchLimits) -> list[PendingRecord]:
         """Removes the records of the next batch, and drops those that nobody waits for."""
@@ -312,16 +423,24 @@ class PartitionBatcher:
             records.append(self._waiting.popleft())
         return records
 
-    def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
-        """Validates and sends a batch. Each record later gets an outcome, or is put back."""
-        shipment, self._checked = self._checked, None
-        if shipment is None or shipment.records != records or shipment.topic != topic:
-            data = batch_of(list(map(_data_of, records)))
-            ingested = ingest_lone(data, limits) or self._check(topic, records, data, limits)
-            if ingested is None:
-                return
-            shipment = _Shipment(topic, records, data, ingested)
-        for record in records:
+    def _check(self, shipment: _Shipment, limits: BatchLimits) -> bool:
+        """Returns False if the batch is costly or invalid. A task then takes over."""
+        # Checking the merged batch costs little more than checking one record.
+        steps = ingest_steps(shipment.data, limits, has_producer=False)
+        try:
+            next(steps)
+        except StopIteration as end:
+            shipment.ingested = end.value
+            return True
+        except BatchRefused as refused:
+            self._pause(self._isolate(shipment, refused_of(refused)))
+        else:
+            self._pause(self._check_slowly(shipment, steps))
+        return False
+
+    def _store(self, shipment: _Shipment) -> None:
+        """Sends a valid batch. Each record later gets an outcome, or is put back."""
+        for record in shipment.records:
             publication = record.publication
             publication.in_flight.add(record.request_index)
             if publication.answer_by > shipment.answer_by:
@@ -330,24 +449,6 @@ class PartitionBatcher:
         self._node.sending_budget.take(len(shipment.data))
         shipment.node_batches = self._node.sending_budget.requests
         self._send(shipment)
-
-    def _check(
-        self, topic: Topic, records: list[PendingRecord], data: bytes, limits: BatchLimits
-    ) -> Ingested | None:
-        """Returns None if the batch is costly or invalid. A task then takes over, and advances."""
-        # Checking the merged batch costs little more than checking one record.
-        steps = ingest_steps(data, limits, has_producer=False)
-        try:
-            next(steps)
-        except StopIteration as end:
-            ingested: Ingested = end.value
-            return ingested
-        except BatchRefused as refused:
-            self._leave_window()
-            self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
-        else:
-            self._wait(self._check_slowly(topic, records, data, steps), self._advance)
-        return None
 
     def _send(self, shipment: _Shipment) -> None:
         """Makes one attempt, which ends in `_stored` or `_refused`."""
@@ -374,19 +475,22 @@ class PartitionBatcher:
             begun_at=self._loop.time(),
             answer_by=shipment.answer_by,
         )
-        self._is_sending = True
-        self._offered = shipment, batch
-        is_taken = self._node.produce.queues.offer(batch)
-        self._is_sending = False
-        if is_taken:
-            shipment.ingested = None
-            if producer is not None:
-                shipment.identities += 1
-            shipment.sent_at = self._loop.time()
-        else:
-            self._offered = None
+        queues = self._node.produce.queues
+        if not queues.has_room(batch.group_id, batch.size):
             # The publisher has accepted these records, and some of its callers cannot retry.
-            self._send_after(partial(self._node.produce.queues.room_for, batch), shipment)
+            room = partial(
+                queues.wait_for_room, [batch], batch.size, batch.answer_by, is_accepted=True
+            )
+            self._send_after(room, shipment)
+            return
+        shipment.ingested = None
+        if producer is not None:
+            shipment.identities += 1
+        self._state = State.OFFERING
+        self._offered = shipment, batch
+        queues.add([batch], batch.size, answer_by=batch.answer_by)
+        self._state = State.SENT
+        shipment.sent_at = self._loop.time()
 
     def _send_after(self, work: Callable[[], Awaitable[None]], shipment: _Shipment) -> None:
         def ended(task: asyncio.Task[RequestRefused | None]) -> None:
@@ -399,6 +503,7 @@ class PartitionBatcher:
             else:
                 self._send(shipment)
 
+        self._state = State.PAUSED
         try:
             self._node.tasks.start(_refusal_of(work), name="publish").add_done_callback(ended)
         except TaskGroupClosing:
@@ -413,10 +518,11 @@ class PartitionBatcher:
         self._sequence = 0
 
     def _attempt_ended(self, shipment: _Shipment) -> None:
+        self._node.produce.queues.release(len(shipment.data))
         response = shipment.response
         self._offered = None
         assert response is not None, "the publisher never drops a batch"
-        if self._is_sending or response.results or response.HasField("error"):
+        if self._state is State.OFFERING or response.results or response.HasField("error"):
             # The send queue may be in the middle of its work, and must not be entered again.
             self._loop.call_soon(self._answered, shipment, response)
         else:
@@ -455,12 +561,7 @@ class PartitionBatcher:
         self._node.sending_budget.give(len(shipment.data))
         for record, outcome in zip(records, _outcomes(response, records), strict=True):
             self._finish(record, outcome)
-        self._become_idle()
-        if gathering_s and len(self._waiting) < overlapping:
-            self._gather(overlapping, gathering_s)
-        elif self._waiting:
-            self._is_busy = True
-            self._loop.call_soon(self._advance)
+        self._continue(gathering_s, overlapping)
 
     def _refused(self, shipment: _Shipment, failure: RequestRefused) -> None:
         records = shipment.records
@@ -469,15 +570,14 @@ class PartitionBatcher:
         is_full = failure.reason == "DISK_FULL" or failure.error.limit.name == MEMORY_LIMIT
         if is_full and failure.error.outcome_known:
             self._keep_for_disk(records, failure)
-            if self._is_waiting_for_disk:
-                self._wait(asyncio.sleep(_DISK_RETRY_S), self._advance)
+            if self.budget.is_closed:
+                self._pause(asyncio.sleep(_DISK_RETRY_S))
                 return
         else:
-            self._set_waiting_for_disk(False)
+            self.budget.set_closed(False)
             # The leader may know of newer settings. Either all records have dedup ids, or none.
             if failure.reason in _BAD_CONTENT and failure.error.feature != "dedup_id":
-                limits = settings_of(shipment.topic).limits
-                self._wait(self._isolate(records, failure, limits), self._advance)
+                self._pause(self._isolate(shipment, failure))
                 return
             overflow = overflow_of(failure.error)
             if overflow and not records[0].has_dedup_id:
@@ -486,23 +586,20 @@ class PartitionBatcher:
                 self._fail(records, RequestRefused.from_error(failure.error))
         self._advance()
 
-    async def _check_slowly(
-        self, topic: Topic, records: list[PendingRecord], data: bytes, steps: Steps[Ingested]
-    ) -> None:
-        """Finishes the check of a costly batch, and returns its records to the front."""
+    async def _check_slowly(self, shipment: _Shipment, steps: Steps[Ingested]) -> _Shipment | None:
+        """Finishes the check of a costly batch, and returns the batch if it is valid."""
         try:
-            self._checked = _Shipment(topic, records, data, await in_turns(steps))
+            shipment.ingested = await in_turns(steps)
         except BatchRefused as refused:
-            self._leave_window()
-            await self._isolate(records, refused_of(refused), settings_of(topic).limits)
-            return
-        self._records_max = len(records)
-        self._put_back(*records)
+            await self._isolate(shipment, refused_of(refused))
+            return None
+        return shipment
 
-    async def _isolate(
-        self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits
-    ) -> None:
+    async def _isolate(self, shipment: _Shipment, refused: RequestRefused) -> None:
         """Fails the invalid records of a refused batch. If there are none, each is sent alone."""
+        self._leave_window()
+        records = shipment.records
+        limits = settings_of(shipment.topic).limits
         if len(records) == 1:
             self._finish(records[0], RequestRefused.from_error(refused.error))
             await asyncio.sleep(0)
@@ -537,13 +634,17 @@ class PartitionBatcher:
                 self._put_back(record)
             else:
                 self._finish(record, refused)
-        self._set_waiting_for_disk(len(self._waiting) > waiting_before)
+        self.budget.set_closed(len(self._waiting) > waiting_before)  # Callers then wait for room.
 
     def _put_back(self, *records: PendingRecord) -> None:
         """Returns records that were not stored to the front of the batcher, in this order."""
         for record in reversed(records):
             record.publication.in_flight.discard(record.request_index)
             self._waiting.appendleft(record)
+
+    def _refuse_waiting(self, why: RequestRefused) -> None:
+        while self._waiting:
+            self._finish(self._waiting.popleft(), why)
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
         for record in records:

@@ -3,6 +3,7 @@
 An idle batcher is kept, because its producer id occupies the partition until it expires, and a new
 batcher would need another. There may be a million shared topics, however. Of those, only the most
 recent keep a batcher, and further ones keep its *identity*: the producer id and next sequence.
+A fan-out can reach all of them, so a batcher that is idle after copies is dropped at once.
 """
 
 from __future__ import annotations
@@ -10,15 +11,13 @@ from __future__ import annotations
 import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from math import inf
 
 from cluster.api import RandomSource
 from node.base.records.groups import ordering_key
 from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.budget import ALARMED_BYTES_MAX, Budget
-from node.log.produce.group_batcher import GroupBatcher
-from node.log.produce.group_requests import GroupRequests
-from node.log.produce.publications import PublicationTimeouts
 from node.store.metadata.shared.model import FIRST_INSTANCE_ID
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.producer_ids import ProducerIds
@@ -27,17 +26,14 @@ from quorumq.v1.records_pb2 import Record
 _BATCHERS_PRUNED_MIN = 64
 IDLE_BATCHERS_MAX = 512  # of shared topics, after a pruning
 IDENTITIES_MAX = 30_000  # of the batchers that were dropped
+_NO_IDENTITY = 0, 0
 
 
 class BatcherTable:
-    """The batchers of a node: up to two for each partition, and `groups` for the shared groups."""
+    """The batchers of a node, of which each partition has up to two."""
 
     def __init__(
-        self,
-        context: BatcherContext,
-        producer_ids: ProducerIds,
-        timeouts: PublicationTimeouts,
-        random: RandomSource,
+        self, context: BatcherContext, producer_ids: ProducerIds, random: RandomSource
     ) -> None:
         self._context = context
         self._producer_ids = producer_ids
@@ -46,8 +42,6 @@ class BatcherTable:
         self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
         self._identities: OrderedDict[int, tuple[int, int]] = OrderedDict()  # by group id
         self._prune_at = _BATCHERS_PRUNED_MIN  # a number of batchers
-        requests = GroupRequests(context.catalog, context.produce.groups, producer_ids)
-        self.groups = GroupBatcher(context, requests, timeouts, self._batchers)
 
     def __iter__(self) -> Iterator[PartitionBatcher]:
         return iter(self._batchers.values())
@@ -74,17 +68,20 @@ class BatcherTable:
     ) -> PartitionBatcher:
         """Returns the partition's batcher, which is created if necessary."""
         group_id = topic.group_ids[partition]
-        batcher = self._batchers.get((group_id, has_identity))
+        key = group_id, has_identity
+        batcher = self._batchers.get(key)
         if batcher is None:
             if len(self._batchers) >= self._prune_at:
                 self._prune()
             ids = self._producer_ids if has_identity else None
-            batcher = PartitionBatcher(self._context, topic.number, partition, ids)
-            if has_identity and group_id in self._identities:
-                batcher.identity = self._identities.pop(group_id)
-            self._batchers[group_id, has_identity] = batcher
-        if has_identity and group_id in self.groups.backlogs:
-            self.groups.give_way(group_id, batcher)
+            identity = (
+                self._identities.pop(group_id, _NO_IDENTITY) if has_identity else _NO_IDENTITY
+            )
+            release = partial(self._drop, key)
+            batcher = PartitionBatcher(
+                self._context, topic.number, partition, ids, identity, release
+            )
+            self._batchers[key] = batcher
         return batcher
 
     def _prune(self) -> None:
@@ -98,14 +95,25 @@ class BatcherTable:
             elif self._context.catalog.is_group_deleted(group_id):
                 del self._batchers[key]
         excess = max(0, len(idle) - IDLE_BATCHERS_MAX)
-        for group_id, has_identity in idle[:excess]:
-            batcher = self._batchers.pop((group_id, has_identity))
-            producer_id, _ = batcher.identity
-            if producer_id:
-                self._identities[group_id] = batcher.identity
-        while len(self._identities) > IDENTITIES_MAX:
-            self._identities.popitem(last=False)
+        for key in idle[:excess]:
+            self._drop(key)
         self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
+
+    def _drop(self, key: tuple[int, bool]) -> None:
+        """Drops an idle batcher, and keeps its identity."""
+        group_id, _ = key
+        producer_id, sequence = self._batchers.pop(key).identity
+        if producer_id:
+            self._identities[group_id] = producer_id, sequence
+            if len(self._identities) > IDENTITIES_MAX:
+                self._identities.popitem(last=False)
+        if self._prune_at > 4 * len(self._batchers):  # A wide fan-out has raised it.
+            self._prune_at = max(_BATCHERS_PRUNED_MIN, self._prune_at // 2)
+
+    def copy_bytes(self, topic: Topic) -> int:
+        """Returns the size of the copies that the topic's next record would have to unpack."""
+        batcher = self._batchers.get((topic.group_ids[0], True))
+        return 0 if batcher is None else batcher.copy_bytes
 
     def full_budget(self, topic: Topic | None) -> Budget | None:
         """Returns a budget that a publisher to the topic has to wait for, if there is one."""
@@ -121,11 +129,6 @@ class BatcherTable:
         bytes_max = ALARMED_BYTES_MAX if is_alarmed else inf
         for group_id in topic.group_ids:
             batcher = self._batchers.get((group_id, True))
-            if batcher is not None and (
-                not batcher.budget.fits(1) or batcher.budget.bytes > bytes_max
-            ):
-                return batcher.budget
-            has_backlog = group_id in self.groups.backlogs
-            if has_backlog and (node_budget.bytes > bytes_max or self.groups.is_full(group_id)):
-                return node_budget
+            if batcher is not None and (full := batcher.full_budget(bytes_max)) is not None:
+                return full
         return None

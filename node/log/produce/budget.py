@@ -12,13 +12,15 @@ ALARMED_BYTES_MAX = 64 << 10
 
 
 class Budget:
-    """Limits bytes and requests. A request of any size fits into an empty budget."""
+    """Limits bytes and requests. A request of any size fits into an empty budget, and none fits
+    while it `is_closed`."""
 
     def __init__(self, *, bytes_max: int, requests_max: int = 1 << 30) -> None:
         self.bytes_max = bytes_max
         self.requests_max = requests_max
         self.bytes = 0
         self.requests = 0
+        self.is_closed = False
         self._waiting: list[asyncio.Future[None]] = []
 
     def fits(self, size: int) -> bool:
@@ -47,6 +49,13 @@ class Budget:
                 if not waiter.done():
                     waiter.set_result(None)
 
+    def set_closed(self, is_closed: bool) -> None:
+        if is_closed and not self.is_closed:
+            self.take(self.bytes_max)
+        elif self.is_closed and not is_closed:
+            self.give(self.bytes_max)
+        self.is_closed = is_closed
+
     async def empty(self) -> None:
         """Waits until all requests have been released."""
         while self.requests:
@@ -60,11 +69,10 @@ class Budget:
 
 
 class Gate(Budget):
-    """A budget without any room while it `is_closed`. Callers wait for it as for any other."""
+    """A budget that is only opened and closed. Callers wait for it as for any other."""
 
     def __init__(self) -> None:
         super().__init__(bytes_max=0, requests_max=1)
-        self.is_closed = False
         self.waiting_bytes = 0  # of the messages that are in memory, and wait for any budget
 
     @contextmanager
@@ -74,10 +82,3 @@ class Gate(Budget):
             yield
         finally:
             self.waiting_bytes -= size
-
-    def set_closed(self, is_closed: bool) -> None:
-        if is_closed and not self.is_closed:
-            self.take(0)
-        elif self.is_closed and not is_closed:
-            self.give(0)
-        self.is_closed = is_closed

@@ -45,6 +45,11 @@ class WindowTicket:
         self.weight = 0.0
         self.timer: asyncio.TimerHandle | None = None
 
+    def skip_queue(self) -> None:
+        """Admits a waiting batch at once. It then takes no room."""
+        if not self.admitted.done():
+            self.admitted.set_result(None)
+
 
 class FanOutWindow:
     """Admits the batches of each fan-out in order, and the fan-outs in turn.

@@ -52,7 +52,7 @@ from node.v1 import shared_pb2 as pb
 
 # Every replica applies a request in one turn of its event loop.
 COPIES_MAX = 128
-# This limits the batches besides the largest. Before BATCH_REFERENCES, senders count every copy.
+# This limits the batches besides the largest.
 COPIED_BYTES_MAX = 4 << 20
 _TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 8

@@ -25,12 +25,27 @@ class PublishedRecord(NamedTuple):
 
 
 Outcome = PublishedRecord | RequestRefused
+OnOutcomes = Callable[[list[Outcome]], None]
 
 
 class Submitter(Protocol):
     """The sender of records. Once it `is_withdrawn`, its unanswered records need not be stored."""
 
     is_withdrawn: bool
+
+
+class PublishOptions(NamedTuple):
+    """Applies to all records that a `submitter` sends together.
+
+    They get their outcomes by `answer_by`, and `user` is charged for their memory. With
+    `waits_for_disk`, they are retried while the leader's disk or memory is full, and their
+    partition has no room meanwhile.
+    """
+
+    submitter: Submitter
+    answer_by: float
+    user: str
+    waits_for_disk: bool
 
 
 class Publication:
@@ -75,7 +90,7 @@ class Publication:
         self.is_over = False
         self._outcomes: list[Outcome | None] = [None] * record_count
         self._missing = record_count
-        self._done: Callable[[list[Outcome]], None] | None = None
+        self._done: OnOutcomes | None = None
         self._timeouts = timeouts
         timeouts.add(self)
 
@@ -107,7 +122,7 @@ class Publication:
                 self._end()
             raise
 
-    def report_to(self, done: Callable[[list[Outcome]], None]) -> None:
+    def report_to(self, done: OnOutcomes) -> None:
         """Passes the outcomes to `done`, for callers without a task. `done` is never called
         before this method has returned."""
         if self.is_over:

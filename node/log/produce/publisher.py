@@ -5,6 +5,7 @@ the batchers of their partitions (batcher.py), together with those of all other 
 
     publish             awaits the outcomes, and is refused if there is no room
     submit              reports them to a callback; its caller waits for `room` beforehand
+    submit_copies       works like `submit` for several topics of a shared group
     submit_anonymous    serves a native Produce call with a single record
 """
 
@@ -25,13 +26,17 @@ from node.log.produce.batcher import BatcherContext, PartitionBatcher
 from node.log.produce.batcher_table import BatcherTable
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow
+from node.log.produce.group_batcher import GroupBatcher
+from node.log.produce.group_copies import GroupCopies, Lane
+from node.log.produce.group_requests import GroupRequests
 from node.log.produce.publications import (
     RECORD_OVERHEAD_BYTES,
+    OnOutcomes,
     Outcome,
     PendingRecord,
     Publication,
     PublicationTimeouts,
-    Submitter,
+    PublishOptions,
 )
 from node.log.produce.send_queues import draining, no_room
 from node.log.produce.service import ProduceService
@@ -70,27 +75,27 @@ class BatchingPublisher:
         self._gate = produce.queues.gate
         self.waiting = self._gate.waiting
         self._budget = Budget(bytes_max=bytes_max)
+        sending_budget = Budget(bytes_max=bytes_max)
+        requests = GroupRequests(router.catalog, produce.groups, producer_ids)
+        self.groups = GroupBatcher(requests, window, sending_budget, tasks)
         context = BatcherContext(
             catalog=router.catalog,
             produce=produce,
             tasks=tasks,
             budget=self._budget,
-            sending_budget=Budget(bytes_max=bytes_max),
+            sending_budget=sending_budget,
             window=window,
             partition_bytes_max=partition_bytes_max,
+            join_lane=self.groups.join,
         )
-        self._batchers = BatcherTable(context, producer_ids, self._timeouts, random)
-        self.groups = self._batchers.groups
+        self._batchers = BatcherTable(context, producer_ids, random)
+        self.copy_bytes = self._batchers.copy_bytes
         self._is_stopping = False
         self._withdrawal: asyncio.TimerHandle | None = None
 
     @property
     def held_bytes(self) -> int:
         return self._budget.bytes
-
-    def takes_copies_of(self, submitter: Submitter) -> bool:
-        """Returns whether copies may be added to `groups`. If not, `submit` refuses them."""
-        return not (self._is_stopping or submitter.is_withdrawn)
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
         """Returns whether the node and all partitions of these topics can accept another record."""
@@ -172,62 +177,132 @@ class BatchingPublisher:
         self,
         topic: Topic,
         encoded: Sequence[bytes],
-        answer_by: float,
-        done: Callable[[list[Outcome]], None],
+        options: PublishOptions,
+        done: OnOutcomes,
         *,
-        has_dedup_ids: bool = False,
-        waits_for_disk: bool = False,
+        has_dedup_ids: bool,
         fan_out: Hashable = None,
-        user: str = "",
-        submitter: Submitter | None = None,
         partition: int | None = None,
     ) -> None:
         """Queues serialized records after those of earlier calls.
 
         It never refuses for lack of room, so the caller must wait for `room` first.
 
-        - `done` receives the outcomes in a later iteration of the event loop, by `answer_by`.
+        - `done` receives the outcomes in a later iteration of the event loop.
         - `has_dedup_ids` applies to all records or to none.
-        - `waits_for_disk` retries while the leader's disk or memory is full. The partition has no
-          room meanwhile.
         - `fan_out` marks the copies of a widely routed message, which wait for the `FanOutWindow`.
-        - `user` is charged for the memory of the records.
-        - `submitter` identifies the records to `withdraw`.
         - `partition` overrides the keys of the records.
         """
-        if self._is_stopping or not encoded or (submitter and submitter.is_withdrawn):
-            refusals: list[Outcome] = [draining()] * len(encoded)
-            asyncio.get_running_loop().call_soon(done, refusals)
+        if self._is_stopping or options.submitter.is_withdrawn:
+            _refuse_soon(encoded, done)
             return
         if topic.partitions == 1 or partition is not None:
             batchers = [self._batchers.of_partition(topic, partition or 0)] * len(encoded)
         else:
             batchers = self._batchers.of_records(topic, list(map(Record.FromString, encoded)))
-        publication = Publication(
-            len(encoded),
-            answer_by,
-            topic.partition_epoch,
-            self._timeouts,
-            waits_for_disk=waits_for_disk,
-            fan_out=fan_out,
-            submitter=submitter,
-        )
+        publication, report = self._open(topic, encoded, options, done, fan_out, partition)
         for request_index, data in enumerate(encoded):
             batchers[request_index].add(
                 PendingRecord(publication, request_index, data, has_dedup_id=has_dedup_ids)
             )
         for batcher in dict.fromkeys(batchers):
             batcher.flush()
-        if user:
-            size = _held_bytes(encoded)
-            self.shares.add(user, size)
-            done = partial(self._release_share, user, size, done)
-        publication.report_to(
-            partial(self._report_or_reroute, topic, partition, encoded, answer_by, done)
+        publication.report_to(report)
+
+    def submit_copies(
+        self,
+        topics: Sequence[Topic],
+        encoded: Sequence[bytes],
+        options: PublishOptions,
+        listener_for: Callable[[Topic], OnOutcomes],
+        done: Callable[[], None],
+        *,
+        has_dedup_ids: bool,
+        lane: Lane,
+        delay_s: float,
+    ) -> None:
+        """Queues records that fit into one batch for each of the topics, which are in the lane's
+        group. An idle lane begins after the delay.
+
+        A topic that does not simply store them reports to the callback that `listener_for` returns.
+        `done` is called when each topic has stored them or has such a listener.
+        """
+        if self._is_stopping or options.submitter.is_withdrawn:
+            for topic in topics:
+                _refuse_soon(encoded, listener_for(topic))
+            asyncio.get_running_loop().call_soon(done)
+            return
+        size = _held_bytes(encoded)
+        overhead_bytes = len(encoded) * RECORD_OVERHEAD_BYTES
+        is_stored_once = self.groups.requests.stores_once(size - overhead_bytes)
+        repeat_bytes = overhead_bytes if is_stored_once else size
+        charged_bytes = size + repeat_bytes * (len(topics) - 1)
+        copies = GroupCopies(
+            lane=lane,
+            records=encoded,
+            size=size,
+            repeat_bytes=repeat_bytes,
+            has_dedup_ids=has_dedup_ids,
+            answer_by=options.answer_by,
+            options=options,
+            listener_for=listener_for,
+            publication_for=self._open_unpacked,
+            ended=partial(self._release_copies, charged_bytes, done),
         )
+        self._timeouts.add(copies)
+        self._budget.take(charged_bytes)
+        if options.user:
+            self.shares.add(options.user, charged_bytes)
+        self.groups.open(lane, delay_s)
+        for topic in topics:
+            self._batchers.of_partition(topic, 0).add_copies(copies, topic)
+
+    def _release_copies(self, size: int, done: Callable[[], None], copies: GroupCopies) -> None:
+        self._timeouts.remove(copies)
+        self._budget.give(size)
+        if copies.options.user:
+            self.shares.give(copies.options.user, size)
+        # The caller may submit more, which must not find a batcher in the middle of a change.
+        asyncio.get_running_loop().call_soon(done)
+
+    def _open_unpacked(self, copies: GroupCopies, topic: Topic) -> Publication:
+        done = copies.listener_for(topic)
+        fan_out = copies.lane.fan_out
+        publication, report = self._open(topic, copies.records, copies.options, done, fan_out, None)
+        publication.report_to(report)
+        return publication
+
+    def _open(
+        self,
+        topic: Topic,
+        encoded: Sequence[bytes],
+        options: PublishOptions,
+        done: OnOutcomes,
+        fan_out: Hashable,
+        partition: int | None,
+    ) -> tuple[Publication, OnOutcomes]:
+        """Charges the user for submitted records. Returns their publication, and the callback that
+        it must report to."""
+        publication = Publication(
+            len(encoded),
+            options.answer_by,
+            topic.partition_epoch,
+            self._timeouts,
+            waits_for_disk=options.waits_for_disk,
+            fan_out=fan_out,
+            submitter=options.submitter,
+        )
+        if options.user:
+            size = _held_bytes(encoded)
+            self.shares.add(options.user, size)
+            done = partial(self._release_share, options.user, size, done)
+        report = partial(
+            self._report_or_reroute, topic, partition, encoded, options.answer_by, done
+        )
+        return publication, report
 
     def _release_share(
-        self, user: str, size: int, done: Callable[[list[Outcome]], None], outcomes: list[Outcome]
+        self, user: str, size: int, done: OnOutcomes, outcomes: list[Outcome]
     ) -> None:
         self.shares.give(user, size)
         done(outcomes)
@@ -238,7 +313,7 @@ class BatchingPublisher:
         partition: int | None,
         encoded: Sequence[bytes],
         answer_by: float,
-        done: Callable[[list[Outcome]], None],
+        done: OnOutcomes,
         outcomes: list[Outcome],
     ) -> None:
         async def reroute() -> None:
@@ -305,10 +380,9 @@ class BatchingPublisher:
 
     # --- giving up -------------------------------------------------------------------------------
 
-    def withdraw(self, submitter: Submitter) -> None:
-        """Times out the unanswered records of a submitter that has left. Those that have been sent,
-        or share a batch with the records of others, may still be stored."""
-        submitter.is_withdrawn = True
+    def end_withdrawn_soon(self) -> None:
+        """Times out the unanswered records of the submitters that have left. Those that have been
+        sent, or share a batch with the records of others, may still be stored."""
         if self._withdrawal is None and not self._is_stopping:
             loop = asyncio.get_running_loop()
             self._withdrawal = loop.call_later(_WITHDRAWAL_S, self._end_withdrawn)
@@ -329,9 +403,13 @@ class BatchingPublisher:
         if self._withdrawal is not None:
             self._withdrawal.cancel()
         await wait_at_most(within_s, self._budget.empty())
-        self.groups.refuse_waiting(draining())
         for batcher in list(self._batchers):
-            batcher.refuse_waiting(draining())
+            batcher.stop(draining())
+
+
+def _refuse_soon(encoded: Sequence[bytes], done: OnOutcomes) -> None:
+    refusals: list[Outcome] = [draining()] * len(encoded)
+    asyncio.get_running_loop().call_soon(done, refusals)
 
 
 def _is_stale(outcome: Outcome) -> bool:

@@ -130,30 +130,10 @@ class SendQueues:
         fits = self.budget.fits(size) and (queue is None or queue.budget.fits(size))
         return fits and not self._is_stopping
 
-    def offer(self, batch: ProducedBatch) -> bool:
-        """Queues a batch that this node has built itself, or returns False for lack of room."""
-        size = batch.size
-        finished = batch.finished
-        if not self.has_room(batch.group_id, size):
-            return False
-
-        def release() -> None:
-            self.budget.give(size)
-            finished()
-
-        batch.finished = release
-        self.budget.take(size)
-        self._send(batch)
-        return True
-
     def expire(self, batch: ProducedBatch) -> None:
-        """Moves the deadline of an offered batch to now."""
+        """Moves the deadline of a queued batch to now."""
         if (queue := self._queues.get(batch.group_id)) is not None:
             queue.expire(batch)
-
-    async def room_for(self, batch: ProducedBatch) -> None:
-        """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
-        await self.wait_for_room([batch], batch.size, batch.answer_by, is_accepted=True)
 
     # --- the lifetime of the queues --------------------------------------------------------------
 

@@ -81,19 +81,8 @@ class ProduceService:
         self, received: ReceivedProduce, deadline: Deadline, user: str = ""
     ) -> wire.ProduceResponse:
         """Stores one batch, which counts toward the share of `user`. Raises RequestRefused."""
-        loop = asyncio.get_running_loop()
-        begun_at = loop.time()
-        topic, shares = await self.resolver.resolve(received, deadline)
-        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
         size = len(received.batch or b"")
-        batches = self.resolver.batches(
-            received,
-            topic,
-            shares,
-            answer=partial(_set_response, answered),
-            finished=partial(self.queues.release, size, user),
-            begun_at=begun_at,
-        )
+        batches, answered = await self._batches(received, size, deadline, user)
         if len(batches) > 1:
             await asyncio.sleep(0)  # Splitting and sending can each take a whole iteration.
         if (full := self.queues.full_budget(batches, size, user)) is not None:
@@ -114,12 +103,21 @@ class ProduceService:
         Returns the future of the response, which holds any later error. A batch in a `transaction`
         needs a producer with sequence rules.
         """
-        loop = asyncio.get_running_loop()
         if transaction is not None:
             assert received.request.producer.sequence_rules, "a transaction without sequence rules"
             received.request.producer.transaction = codec.encode_transaction(transaction)
-        begun_at = loop.time()
         size = len(received.batch or b"")
+        batches, answered = await self._batches(received, size, deadline, user)
+        await self.queues.wait_for_room(batches, size, deadline.at, user)
+        self.queues.add(batches, size, user, answer_by=deadline.at)
+        return answered
+
+    async def _batches(
+        self, received: ReceivedProduce, size: int, deadline: Deadline, user: str
+    ) -> tuple[list[ProducedBatch], asyncio.Future[wire.ProduceResponse]]:
+        """Returns the batches of a single request, and the future of its response."""
+        loop = asyncio.get_running_loop()
+        begun_at = loop.time()
         topic, shares = await self.resolver.resolve(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
         batches = self.resolver.batches(
@@ -130,9 +128,7 @@ class ProduceService:
             finished=partial(self.queues.release, size, user),
             begun_at=begun_at,
         )
-        await self.queues.wait_for_room(batches, size, deadline.at, user)
-        self.queues.add(batches, size, user, answer_by=deadline.at)
-        return answered
+        return batches, answered
 
     async def append_transactional(
         self,

@@ -341,9 +341,15 @@ class MqttPublisher(OrderedPublisher):
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         failures: Failures = [None] * len(messages)
         until = self._loop.time() + PATIENCE_S
-        self._sequence.is_awaited_live = bool(self._ahead)
         self._core.copies.send(
-            self._sequence, messages, failures, until, done, waits_for_disk=True, user=self._user
+            self._sequence,
+            messages,
+            failures,
+            until,
+            done,
+            waits_for_disk=True,
+            user=self._user,
+            is_awaited_live=bool(self._ahead),
         )
 
     def on_answers(self, tags: list[Any], failures: Failures) -> None:

@@ -9,8 +9,8 @@ A submission is handed over in three steps:
 
 1. `_encode` serializes the copies, and sends those for transient queues.
 2. The topics that get the same messages form an *audience*, and share their batches.
-3. The copies for topics in one shared group, their *host*, travel together in a *lane*. The others
-   are submitted topic by topic.
+3. If several of the topics are in one shared group, their *host*, their copies travel together in a
+   *lane*. The others are submitted topic by topic. The topic's batcher keeps the order either way.
 
 `_Completion` then combines the answers into one result for each message.
 """
@@ -35,8 +35,9 @@ from node.base.work.steps import Steps
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.batcher import BATCH_BYTES_MAX
 from node.log.produce.fan_out_window import is_wide
-from node.log.produce.group_batcher import GroupCopies, Lane
-from node.log.produce.publications import RECORD_OVERHEAD_BYTES, Outcome
+from node.log.produce.group_batcher import UNPACKED_BYTES_PER_US
+from node.log.produce.group_copies import Lane
+from node.log.produce.publications import RECORD_OVERHEAD_BYTES, OnOutcomes, Outcome, PublishOptions
 from node.log.produce.publisher import BatchingPublisher
 from node.log.produce.send_queues import no_room
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -98,8 +99,8 @@ class _Completion:
     _done: Callable[[Failures], None]
     _work: PacedWork
     sequence: CopySequence
-    answer_by: float
-    user: str
+    options: PublishOptions
+    is_awaited_live: bool
     unanswered: int = 1  # The submission itself is one part, until all copies are handed over.
     # By message index: the number of copies that were dropped without failing their message.
     missing: dict[int, int] = field(default_factory=dict)
@@ -244,13 +245,15 @@ class CopySequence:
         self.transaction = transaction
         self.is_withdrawable = is_withdrawable
         self.is_withdrawn = False
-        self.is_awaited_live = False  # Its latest messages are on their way to connected clients.
         self.on_refusal = on_refusal
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
         self._work = work
         self.submissions: deque[Iterator[int]] = deque()
         self._idle = asyncio.Event()
+
+    def withdraw(self) -> None:
+        self.is_withdrawn = True
 
     async def idle(self) -> None:
         while self.submissions:
@@ -288,7 +291,6 @@ class CopySender:
         self.flow = publisher.flow
         self.waiting = publisher.waiting
         self.group_requests = publisher.groups.requests
-        self.withdraw = publisher.withdraw  # This takes a sequence.
         self.link_room = transient.room  # This waits for the links to transient queues.
         self._transient = transient
         self._refused_copies = refused
@@ -306,25 +308,28 @@ class CopySender:
         *,
         waits_for_disk: bool = False,
         user: str = "",
+        is_awaited_live: bool = False,
     ) -> None:
         """Sends the messages that have no entry in `failures`.
 
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure, unless the route is provisional.
+        `is_awaited_live` says that the messages are also on their way to connected clients.
         """
-        completion = _Completion(messages, failures, done, self._work, sequence, answer_by, user)
-        submit = partial(
-            self._publisher.submit,
-            answer_by=answer_by,
-            waits_for_disk=waits_for_disk,
-            user=user,
-            submitter=sequence,
+        options = PublishOptions(sequence, answer_by, user, waits_for_disk)
+        completion = _Completion(
+            messages, failures, done, self._work, sequence, options, is_awaited_live
         )
         is_lone = len(messages) == 1 and not sequence.submissions
-        if not (is_lone and self._send_lone(completion, submit)):
-            sequence.add(self._hand_over(completion, submit))
+        if not (is_lone and self._send_lone(completion)):
+            sequence.add(self._hand_over(completion))
 
-    def _send_lone(self, completion: _Completion, submit: Callable[..., None]) -> bool:
+    def withdraw(self, sequence: CopySequence) -> None:
+        """Times out the unanswered copies of a caller that has left. Some may still be stored."""
+        sequence.withdraw()
+        self._publisher.end_withdrawn_soon()
+
+    def _send_lone(self, completion: _Completion) -> bool:
         """Sends a message whose only copy goes to a replicated queue, and so needs no sorting or
         pacing. Returns False for any other."""
         route, data, has_dedup_id = completion.messages[0]
@@ -334,16 +339,17 @@ class CopySender:
             return False
         self._counters.routed_messages += 1
         completion.sequence.last_topics = [topic]
-        submit(
+        self._publisher.submit(
             topic,
             [data + route.field],
-            done=partial(self._stored, completion, [0], topic),
+            completion.options,
+            partial(self._stored, completion, [0], topic),
             has_dedup_ids=has_dedup_id,
             partition=route.partition,
         )
         return True
 
-    def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
+    def _hand_over(self, completion: _Completion) -> Iterator[int]:
         """Submits all copies. It does not yield before the first copy of a few messages, so that
         copy never waits for the work budget."""
         count = len(completion.messages)
@@ -352,15 +358,13 @@ class CopySender:
             if first:
                 yield _COPY_US * _MESSAGES_PER_STEP
             indexes = range(first, min(first + _MESSAGES_PER_STEP, count))
-            yield from self._hand_over_part(completion, indexes, submit)
+            yield from self._hand_over_part(completion, indexes)
         if completion.unanswered > 1:
             completion.answer()
         else:
             asyncio.get_running_loop().call_soon(completion.answer)
 
-    def _hand_over_part(
-        self, completion: _Completion, part: range, submit: Callable[..., None]
-    ) -> Iterator[int]:
+    def _hand_over_part(self, completion: _Completion, part: range) -> Iterator[int]:
         copies = yield from self._encode(completion, part)
         audiences = yield from copies.audiences()
         count = sum(map(len, audiences.values()))
@@ -376,17 +380,14 @@ class CopySender:
                 shares.setdefault(key, []).append(_Share(bundles, topics))
             if len(audiences) > 1:
                 yield _LOOKUP_US + sum([len(bundle.indexes) for bundle in bundles])
-        lanes = _lanes(completion.sequence, shares, fan_out)
-        for number, (lane, delay_s, lane_shares) in enumerate(lanes):
+        for number, (lane, delay_s, lane_shares) in enumerate(_lanes(completion, shares, fan_out)):
             if number:
                 yield _GROUP_US
-            is_shared = (
-                fan_out is not None or len(lane_shares) > 1 or len(lane_shares[0].topics) > 1
-            )
-            if lane.host_id and is_shared and self._publisher.takes_copies_of(completion.sequence):
-                yield self._submit_together(completion, lane_shares, lane, delay_s, submit)
+            has_several = len(lane_shares) > 1 or len(lane_shares[0].topics) > 1
+            if lane.host_id and (has_several or fan_out is not None):
+                yield self._submit_together(completion, lane_shares, lane, delay_s)
             else:
-                yield from self._submit_each(completion, lane_shares, fan_out, submit)
+                yield from self._submit_each(completion, lane_shares, fan_out)
 
     def _encode(self, completion: _Completion, part: range) -> Steps[_Part]:
         """Serializes the copies, and sends those for transient queues."""
@@ -427,7 +428,7 @@ class CopySender:
         """Returns the topics by (whether a consumer waits there, id of the shared group that takes
         their copies together or 0)."""
         groups = self._publisher.groups
-        takes_any_size = len(topic_ids) > 1 and groups.requests.stores_once(BATCH_BYTES_MAX)
+        takes_any_size = len(topic_ids) > 1
         is_plain = all(
             bundle.partition is None and (takes_any_size or bundle.size <= BATCH_BYTES_MAX)
             for bundle in bundles
@@ -447,55 +448,42 @@ class CopySender:
         return found
 
     def _submit_together(
-        self,
-        completion: _Completion,
-        shares: list[_Share],
-        lane: Lane,
-        delay_s: float,
-        submit: Callable[..., None],
+        self, completion: _Completion, shares: list[_Share], lane: Lane, delay_s: float
     ) -> int:
         """Submits a lane's copies at once, so that they share a request. Returns the cost."""
         cost_us = 0
         for bundles, topics in shares:
             for bundle in chain.from_iterable(map(_Bundle.batches, bundles)):
                 completion.unanswered += 1
-                copies = GroupCopies(
-                    lane=lane,
-                    topics={topic.group_ids[0]: topic for topic in topics},
-                    records=bundle.records,
-                    size=bundle.size,
+                self._publisher.submit_copies(
+                    topics,
+                    bundle.records,
+                    completion.options,
+                    partial(self._listener, completion, bundle.indexes),
+                    completion.answer,
                     has_dedup_ids=bundle.has_dedup_ids,
-                    answer_by=completion.answer_by,
-                    user=completion.user,
-                    submitter=completion.sequence,
-                    submit=submit,
-                    on_outcomes=partial(self._note_outcomes, completion, bundle.indexes),
-                    done=completion.answer,
+                    lane=lane,
+                    delay_s=delay_s,
                 )
-                self._publisher.groups.add(copies, delay_s)
                 cost_us += _GROUP_US + len(topics)
         return cost_us
 
     def _submit_each(
-        self,
-        completion: _Completion,
-        shares: list[_Share],
-        fan_out: Hashable,
-        submit: Callable[..., None],
+        self, completion: _Completion, shares: list[_Share], fan_out: Hashable
     ) -> Iterator[int]:
         cost_us = 0
         for bundles, topics in shares:
             for topic in topics:
                 if cost_us:
                     yield cost_us
-                cost_us = _QUEUE_US + self._publisher.groups.diverting_us(topic)
+                cost_us = _QUEUE_US + self._publisher.copy_bytes(topic) // UNPACKED_BYTES_PER_US
                 for bundle in bundles:
-                    completion.unanswered += 1
                     cost_us += _COPY_US * len(bundle.indexes)
-                    submit(
+                    self._publisher.submit(
                         topic,
                         bundle.records,
-                        done=partial(self._stored, completion, bundle.indexes, topic),
+                        completion.options,
+                        self._listener(completion, bundle.indexes, topic),
                         has_dedup_ids=bundle.has_dedup_ids,
                         fan_out=fan_out,
                         partition=bundle.partition,
@@ -545,12 +533,10 @@ class CopySender:
                     self._refused(completion, topic.topic_id, topic.name, message_index, outcome)
         completion.answer()
 
-    def _note_outcomes(
-        self, completion: _Completion, indexes: list[int], topic: Topic, outcomes: list[Outcome]
-    ) -> None:
-        """Takes the outcomes for one topic of a shared group as a part of their own."""
+    def _listener(self, completion: _Completion, indexes: list[int], topic: Topic) -> OnOutcomes:
+        """Makes one topic's copies a part of the submission, and returns the part's callback."""
         completion.unanswered += 1
-        self._stored(completion, indexes, topic, outcomes)
+        return partial(self._stored, completion, indexes, topic)
 
     def _enqueued(
         self,
@@ -582,10 +568,11 @@ class CopySender:
 
 
 def _lanes(
-    sequence: CopySequence, shares: dict[tuple[bool, int], list[_Share]], fan_out: Hashable
+    completion: _Completion, shares: dict[tuple[bool, int], list[_Share]], fan_out: Hashable
 ) -> Iterator[tuple[Lane, float, list[_Share]]]:
     """Takes the shares as `_find_topics` has sorted them, and yields each lane with its delay and
     its shares. A few awaited copies of a wide fan-out come first, in lanes of their own."""
+    is_withdrawable = completion.sequence.is_withdrawable
     counts = {False: 0, True: 0}  # of topics, by whether they are awaited
     if fan_out is not None:
         for (is_awaited, _), host_shares in shares.items():
@@ -594,14 +581,14 @@ def _lanes(
     others: dict[int, list[_Share]] = {}
     for (is_awaited, host_id), host_shares in shares.items():
         if is_awaited and awaited_go_first:
-            yield Lane(host_id, (fan_out, "awaited"), sequence.is_withdrawable), 0, host_shares
+            yield Lane(host_id, (fan_out, "awaited"), is_withdrawable), 0, host_shares
         else:
             others.setdefault(host_id, []).extend(host_shares)
     delay_s = 0.0
-    if awaited_go_first or sequence.is_awaited_live:
+    if awaited_go_first or completion.is_awaited_live:
         delay_s = min(_DELAY_S_MAX, _DELAY_S_PER_COPY * counts[False])
     for host_id, host_shares in others.items():
-        yield Lane(host_id, fan_out, sequence.is_withdrawable), delay_s, host_shares
+        yield Lane(host_id, fan_out, is_withdrawable), delay_s, host_shares
 
 
 def deleted_while_cut_off() -> RequestRefused:

@@ -7,7 +7,7 @@ import pytest
 from jepsen.clients import mqtt_packets as p
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
-from node.log.produce import fan_out_window, group_batcher
+from node.log.produce import batcher, fan_out_window
 from node.log.produce.group_appends import GroupAppender
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
@@ -103,7 +103,21 @@ async def test_single_messages_follow_the_copies_that_a_leader_returns(cluster, 
     assert await confirmed(channel, 7) == [True, True, True, True, False, True, False]
     assert await contents(cluster, "abc") == ["012456", "01346", "01"]
     assert held_bytes(cluster) == 0
-    assert not cluster.nodes[1].services._publisher.groups.backlogs
+    assert all(one.is_idle for one in cluster.nodes[1].services._publisher._batchers)
+
+
+@with_amqp(nodes=1)
+async def test_a_fan_out_leaves_no_batchers_but_keeps_their_producer_ids(cluster):
+    channel = await bound(cluster)
+    batchers = cluster.nodes[1].services._publisher._batchers
+    await send(channel, "a")
+    ((producer_id, _),) = [one.identity for one in batchers]
+    await send(channel, "")
+    assert all(await confirmed(channel, 2))
+    assert list(batchers) == []
+    await send(channel, "a")
+    assert all(await confirmed(channel, 3))
+    assert [one.identity for one in batchers] == [(producer_id, 2)]
 
 
 @longer
@@ -148,7 +162,7 @@ async def test_a_new_leader_recognizes_a_request_whose_answer_was_lost(cluster, 
 @longer
 @with_amqp(nodes=1)
 async def test_waiting_copies_block_their_publisher_and_time_out(cluster, *, requests, monkeypatch):
-    monkeypatch.setattr(group_batcher, "BATCH_BYTES_MAX", 1_000)
+    monkeypatch.setattr(batcher, "BATCH_BYTES_MAX", 1_000)
     monkeypatch.setattr("node.api.exchanges.publishing.PATIENCE_S", 2)
     channel = await bound(cluster)
     requests.gate.clear()
