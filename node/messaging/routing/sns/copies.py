@@ -15,6 +15,7 @@ from node.base.records.headers import sns_topic_field
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import BYTES_PER_US
 from node.base.work.steps import Steps
+from node.log.produce.publications import PublishOptions
 from node.messaging.routing.copies import CopySender, CopySequence, Failures, RoutedMessage
 from node.messaging.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue
 from node.messaging.routing.router import Route, RoutedQueue
@@ -46,6 +47,7 @@ class SnsCopySender(CopySender):
         *,
         waits_for_disk: bool = False,
         user: str = "",
+        is_awaited_live: bool = False,
     ) -> None:
         for message in messages:
             if message.route.has_subscribers:
@@ -59,11 +61,11 @@ class SnsCopySender(CopySender):
                 done,
                 waits_for_disk=waits_for_disk,
                 user=user,
+                is_awaited_live=is_awaited_live,
             )
             return
-        sending = partial(
-            self.sending, sequence, answer_by=answer_by, waits_for_disk=waits_for_disk, user=user
-        )
+        options = PublishOptions(sequence, answer_by, user, waits_for_disk)
+        sending = partial(self.sending, sequence, options)
         sequence.add(_Submission(self, sequence, messages, failures, done, sending).begin())
 
     def for_transaction(self, messages: Sequence[RoutedMessage]) -> Steps[Sequence[RoutedMessage]]:
@@ -160,7 +162,7 @@ class _Submission:
         for index, message in messages:
             self._copies += yield from self._sender.copies_of(index, message, self._lose)
         copies = [copy for _, copy in self._copies]
-        yield from self._sending(copies, [None] * len(copies), self._end_round, self._note_refusal)
+        yield from self._sending(copies, self._end_round, self._note_refusal)
 
     def _note_refusal(
         self, copy: RoutedMessage, storage_id: str | None, refused: RequestRefused
