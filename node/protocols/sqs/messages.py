@@ -11,7 +11,7 @@ else is in `protocol_data`. That is a stored format, which every later release m
         x   AWSTraceHeader
         t   the DataType of each attribute whose header does not imply it, by name
         a   the attributes whose names are not allowed for headers, by name, as in a request
-        n   the members Subject and SequenceNumber of the envelope, if it was published to SNS
+        n   the MessageId, Subject and SequenceNumber of SNS's envelope, if it was published there
 
 That object is called the *details*. Functions that return `Steps` yield their estimated cost in
 microseconds, so that a large message does not stall the event loop.

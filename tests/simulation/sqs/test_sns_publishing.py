@@ -64,6 +64,7 @@ async def test_a_queue_gets_the_envelope_or_the_raw_message(sns):
     }
     (wrapped,) = await sns.sqs.receive("wrapped")
     assert "MessageAttributes" not in wrapped
+    assert wrapped["MessageId"] != sent["MessageId"]
     envelope = json.loads(wrapped["Body"])
     expected = {
         "Type": "Notification",

@@ -209,7 +209,7 @@ class Notification:
         sent_at = _EPOCH + timedelta(milliseconds=self._now_ms)
         members = {
             "Type": "Notification",
-            "MessageId": str(uuid.UUID(bytes=message_id, version=4)),
+            "MessageId": given.get("MessageId") or str(uuid.UUID(bytes=message_id, version=4)),
             "SequenceNumber": given.get("SequenceNumber"),
             "TopicArn": self._options.arn_prefix + topic,
             "Subject": given.get("Subject"),

@@ -19,7 +19,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.work.steps import Steps, pass_over
 from node.protocols.sqs.call import ENTRIES_MAX, EntryResult, SqsCall, batch_result, single_result
 from node.protocols.sqs.errors import NOT_TEXT, SqsError, quoted
-from node.protocols.sqs.identifiers import UUID_BYTES, uuid_text
+from node.protocols.sqs.identifiers import UUID_BYTES, new_uuid, uuid_text
 from node.protocols.sqs.json_format import parse_bounded
 from node.protocols.sqs.message_attributes import (
     NAME_LENGTH_MAX,
@@ -99,18 +99,18 @@ class TopicPublisher(TopicOperations):
         message.trace_header = propagated(call.request.trace_header)
         if call.context.principal is not ANONYMOUS:
             message.sender = call.context.principal.name
-        result = {}
+        message.message_id = secrets.token_bytes(UUID_BYTES)  # SQS shows this one.
         if topic.is_fifo:
-            message.message_id = _fifo_message_id(topic, message, now_ms)
+            result = {"MessageId": uuid_text(_fifo_message_id(topic, message, now_ms))}
             # The envelope contains the number, so it cannot come from the offset in a queue.
             self._last_sequence_number = max(self._last_sequence_number + 1, now_ms * 10**6)
             result["SequenceNumber"] = str(10**19 + self._last_sequence_number)
-            message.notification = {**(message.notification or {}), **result}
         else:
-            message.message_id = secrets.token_bytes(UUID_BYTES)
+            result = {"MessageId": new_uuid()}
+        message.notification = {**(message.notification or {}), **result}
         record = to_record(message, sent_at_ms=now_ms, is_fifo=topic.is_fifo)
         record.dedup_id = message.deduplication_id
-        return _Outgoing(record, {"MessageId": uuid_text(message.message_id), **result})
+        return _Outgoing(record, result)
 
 
 def _fifo_message_id(topic: SnsTopic, message: SqsMessage, now_ms: int) -> bytes:

@@ -57,7 +57,7 @@ class Topics(TopicOperations):
             raise invalid("Topic Name Reason: An exchange of another kind has this name")
         if not includes(topic_attributes.UNSET_VALUES | self._attributes(topic), wanted):
             raise invalid(f"{_ATTRIBUTES_REASON}Topic already exists with different attributes")
-        if tags and tags != topic.tags:
+        if not tags.items() <= topic.tags.items():
             raise invalid("Tags Reason: Topic already exists with different tags")
         call.warnings += topic_attributes.without_effect(wanted)
         return {"TopicArn": self._resolver.arn(name)}
