@@ -66,6 +66,7 @@ async def test_attributes_read_back_as_they_were_set(sns):
         "Protocol": "sqs",
         "Endpoint": arn("q"),
         "RawMessageDelivery": "false",
+        "SubscriptionPrincipal": f"arn:aws:iam::{ACCOUNT}:root",
         "PendingConfirmation": "false",
         "ConfirmationWasAuthenticated": "true",
     }

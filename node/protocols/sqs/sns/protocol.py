@@ -50,7 +50,7 @@ class SnsProtocol:
         self._work = queues.api.work
         self._account = queues.account
         self._callers = queues.api.callers
-        resolver = TopicResolver(queues, region)
+        self._resolver = resolver = TopicResolver(queues, region)
         topics = Topics(resolver)
         subscriptions = Subscriptions(resolver)
         publisher = TopicPublisher(resolver)
@@ -97,12 +97,9 @@ class SnsProtocol:
 
     async def _get_caller_identity(self, call: SqsCall) -> Parameters:
         await self._callers.authenticate("GetCallerIdentity", call.context)
-        account = self._account
         principal = call.context.principal
-        if principal is ANONYMOUS:
-            return {"Arn": f"arn:aws:iam::{account}:root", "UserId": account, "Account": account}
-        arn = f"arn:aws:iam::{account}:user/{principal.name}"
-        return {"Arn": arn, "UserId": principal.name, "Account": account}
+        user_id = self._account if principal is ANONYMOUS else principal.name
+        return {"Arn": self._resolver.caller_arn(call), "UserId": user_id, "Account": self._account}
 
 
 def _result_response(operation: str, result: Parameters | None) -> Steps[SqsResponse]:

@@ -41,6 +41,7 @@ MESSAGE_BYTES_MAX = 256 << 10
 _SUBJECT_LENGTH_MAX = 100
 _ENTRY_ID_LENGTH_MAX = 80
 _ENTRY_ID = re.compile(r"[A-Za-z0-9_-]+")
+_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_.-]")
 _CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f]")
 _NEEDS_GROUP = "The MessageGroupId parameter is required for FIFO topics"
 
@@ -152,11 +153,11 @@ def _parse_messages(
         size += len(body) + size_of(message.attributes)
         if size > MESSAGE_BYTES_MAX:
             raise too_long
+        if "MessageStructure" in entry:
+            message.body = yield from _body_for_queues(entry["MessageStructure"], body)
         _read_ids(topic, entry, message)
         if "Subject" in entry:
             message.notification = {"Subject": _checked_subject(entry["Subject"])}
-        if "MessageStructure" in entry:
-            message.body = yield from _body_for_queues(entry["MessageStructure"], body)
         messages.append(message)
         yield from pass_over(len(body))
     return messages
@@ -184,7 +185,7 @@ def _read_ids(topic: SnsTopic, entry: Parameters, message: SqsMessage) -> None:
                 "The topic should either have ContentBasedDeduplication enabled or"
                 " MessageDeduplicationId provided explicitly"
             )
-        message.deduplication_id = hashlib.sha256(message.body).hexdigest()
+        message.deduplication_id = hashlib.sha256(entry["Message"].encode()).hexdigest()
 
 
 def _checked_subject(subject: str) -> str:
@@ -218,7 +219,7 @@ def _attribute(name: str, given: Parameters) -> MessageAttribute:
     data_type = given.get("DataType", "")
     base_type, dot, label = data_type.partition(".")
     if problem := name_problem(name):
-        raise _invalid_value(f"{subject} has an invalid name. {problem}")
+        raise _invalid_value(_name_error(name) or f"{subject} has an invalid name. {problem}")
     is_known = base_type in ("String", "Number", "Binary") and bool(label) == bool(dot)
     if not is_known or len(data_type) > NAME_LENGTH_MAX or NOT_TEXT.search(label):
         raise _invalid_value(
@@ -243,6 +244,22 @@ def _attribute(name: str, given: Parameters) -> MessageAttribute:
         return MessageAttribute(data_type, base64.b64decode(text, validate=True))
     except ValueError:
         raise _invalid_value(f"{subject} has a binary value that is not base64.") from None
+
+
+def _name_error(name: str) -> str:
+    """Returns SNS's own text for an invalid name, where that is known."""
+    if len(name) > NAME_LENGTH_MAX:
+        return f"Length of message attribute name must be less than {NAME_LENGTH_MAX} bytes."
+    if found := _NOT_IN_NAMES.search(name):
+        return (
+            f"Invalid non-alphanumeric character '#x{ord(found[0]):X}' was found in the message"
+            " attribute name. Can only include alphanumeric characters, hyphens, underscores, or"
+            " dots."
+        )
+    if name.startswith(".") or name.endswith("."):
+        place = "starting" if name.startswith(".") else "ending"
+        return f"Invalid message attribute name {place} with character '.' was found."
+    return "Message attribute name can not have successive '.' character." if ".." in name else ""
 
 
 def _invalid_value(text: str) -> SnsError:

@@ -7,6 +7,7 @@ from typing import Any
 
 import orjson
 
+from node.api.auth.permissions import ANONYMOUS
 from node.api.exchanges.sns import TOPIC_NAME, SnsTopic, arn_prefix
 from node.protocols.sqs.call import SqsCall
 from node.protocols.sqs.errors import SqsError
@@ -24,9 +25,18 @@ class TopicResolver:
     def __init__(self, queues: QueueResolver, region: str) -> None:
         self.queues = queues
         self._prefix = arn_prefix(region, queues.account)
+        self._iam_prefix = f"arn:aws:iam::{queues.account}:"
+        self.root_arn = f"{self._iam_prefix}root"
 
     def arn(self, name: str) -> str:
         return self._prefix + name
+
+    def caller_arn(self, call: SqsCall) -> str:
+        """Names the caller as IAM would. One without a login is the account's root user."""
+        principal = call.context.principal
+        return (
+            self.root_arn if principal is ANONYMOUS else f"{self._iam_prefix}user/{principal.name}"
+        )
 
     async def topic_of(self, call: SqsCall, parameter: str = "TopicArn") -> SnsTopic:
         """Raises SnsError."""

@@ -59,7 +59,7 @@ class Subscriptions(TopicOperations):
 
     async def confirm_subscription(self, call: SqsCall) -> Parameters:
         """A queue's subscription needs no confirmation, so no token is valid."""
-        await self._resolver.topic_of(call)
+        await self._resolver.find(required(call, "TopicArn"), call)
         raise invalid("Token")
 
     async def unsubscribe(self, call: SqsCall) -> None:
@@ -83,6 +83,7 @@ class Subscriptions(TopicOperations):
             **_DEFAULTS,
             **{name: given[name] for name in _WRITABLE if name in given},
             **self._described(subscription),
+            "SubscriptionPrincipal": given.get("SubscriptionPrincipal", self._resolver.root_arn),
             "PendingConfirmation": "false",
             "ConfirmationWasAuthenticated": "true",
         }
@@ -144,7 +145,10 @@ class Subscriptions(TopicOperations):
         if queue.endswith(FIFO_SUFFIX) and not topic.is_fifo:
             reason = "FIFO SQS Queues can not be subscribed to standard SNS topics"
             raise invalid(f"Invalid parameter: Endpoint Reason: {reason}")
-        new = SnsSubscription(topic, queue, {"Id": new_uuid(), "Endpoint": endpoint})
+        fixed = {"Id": new_uuid(), "Endpoint": endpoint}
+        if (caller := self._resolver.caller_arn(call)) != self._resolver.root_arn:
+            fixed["SubscriptionPrincipal"] = caller
+        new = SnsSubscription(topic, queue, fixed)
         return self._changed(new, call.parameters.get("Attributes", {}), _ATTRIBUTES_REASON)
 
     def _changed(
