@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from node.base.records.headers import names_sns_topic
 from node.cli.activity.accounts import cause_name
 from node.cli.framework.given_names import QUEUE_SUBSCRIPTION
 from node.cli.framework.output import enum_name, shown, shown_bytes, shown_name, shown_time
@@ -70,6 +71,8 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
     for header in trace.record.headers:
         if header.name == "traceparent":
             yield _field(header.name, shown(header.value))
+        elif names_sns_topic(header):
+            yield _field("SNS topic", shown(header.value))
     if trace.HasField("value_bytes"):
         yield _field("value", shown_bytes(trace.value_bytes))
     if trace.HasField("origin"):

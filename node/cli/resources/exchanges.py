@@ -15,6 +15,7 @@ from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
+from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, json_object
 from node.v1.provisioning_pb2 import PlannedCall
 from quorumq.routing import EXCHANGE_TYPES
 from quorumq.v1 import routing_pb2 as pb
@@ -140,10 +141,13 @@ def _row(exchange: pb.ExchangeInfo) -> dict[str, Any]:
     row = as_dict(exchange) | as_dict(exchange.config)
     alternate = row.get("alternate_exchange", row.get("default_alternate_exchange"))
     hashed = exchange.config.hash_header or exchange.config.hash_property
+    flags = [flag.replace("_", "-") for flag in _FLAGS if row[flag]]
+    if TOPIC_ATTRIBUTES in json_object(exchange.config.arguments_json):
+        flags.append("sns-topic")
     return row | {
         "name": exchange.name or "''",
         "type": row["type"].lower().replace("_", "-") + (f" ({hashed})" if hashed else ""),
         "alternate": "''" if alternate == "" else alternate,
         "unroutable_messages": exchange.unroutable.messages,
-        "flags": [flag.replace("_", "-") for flag in _FLAGS if row[flag]],
+        "flags": flags,
     }

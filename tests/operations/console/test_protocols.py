@@ -1,4 +1,4 @@
-"""The console shows the SQS listeners and creates access keys."""
+"""The console shows the SQS listeners and SNS topics, and creates access keys."""
 
 from __future__ import annotations
 
@@ -44,6 +44,36 @@ async def test_the_listeners_and_their_activity_are_shown(console, cluster):
         load.cancel()
     await console.follow("Node 1", console.main)
     await console.shows(f"Amazon SQS {node.settings['sqs_listen']}")
+
+
+async def test_an_sns_topic_shows_with_its_subscription_and_in_a_trace(console, cluster):
+    topic = {"TopicArn": "arn:aws:sns:us-east-1:123456789012:news"}
+    subscription = {
+        "Protocol": "sqs",
+        "Endpoint": "arn:aws:sqs:us-east-1:123456789012:readers",
+        "Attributes.entry.1.key": "FilterPolicy",
+        "Attributes.entry.1.value": '{"tag":[{"anything-but":"<img src=x>"}]}',
+    }
+    tag = {"Name": "tag", "Value.DataType": "String", "Value.StringValue": "sport"}
+    attributes = {f"MessageAttributes.entry.1.{name}": value for name, value in tag.items()}
+    async with aiohttp.ClientSession(raise_for_status=True) as session:
+        for form in (
+            {"Action": "CreateQueue", "QueueName": "readers"},
+            {"Action": "CreateTopic", "Name": "news"},
+            {"Action": "Subscribe", **topic, **subscription},
+            {"Action": "Publish", "Message": "goal", **topic, **attributes},
+        ):
+            async with session.post(cluster.nodes[1].sqs_url, data=form) as response:
+                await response.read()
+
+    await console.open("routing")
+    await expect(console.row("Exchanges", "news")).to_contain_text("SNS topic")
+    await console.follow("news", console.main)
+    for text in ("SNS subscription", 'FilterPolicy: {"tag":[{"anything-but":"<img src=x>"}]}'):
+        await expect(console.row("Bindings", "readers")).to_contain_text(text)
+    await console.photograph("sns-subscriptions")
+    await console.open("trace?topic=readers&position=0:0")
+    await expect(console.main).to_contain_text("SNS topicnews")
 
 
 async def test_a_real_browser_cannot_use_the_sqs_port(browser, cluster, client):

@@ -85,6 +85,12 @@ function exchangeSettings({ config }) {
 }
 
 /** @param {Api.ExchangeInfo} exchange */
+function typeCell({ config }) {
+  const isTopic = config.arguments_json?.includes('"x-sns-attributes":');
+  return badge("neutral", isTopic ? "SNS topic" : enumLabel(config.type));
+}
+
+/** @param {Api.ExchangeInfo} exchange */
 function exchangeActions(exchange) {
   const publish = button("Publish", () => publishMessage(exchange), {
     kind: "small",
@@ -120,11 +126,7 @@ function Exchanges() {
       columns: [
         { label: "Exchange", kind: "wide", cell: nameCell, sort: (it) => it.name },
         NAMESPACE,
-        {
-          label: "Type",
-          cell: (it) => badge("neutral", enumLabel(it.config.type)),
-          sort: (it) => it.config.type,
-        },
+        { label: "Type", cell: typeCell, sort: (it) => it.config.type },
         numeric("Bindings", (it) => (it.name ? it.binding_count : undefined)),
         { ...numeric("Unroutable", (it) => it.unroutable?.messages), cell: unroutableCell },
         { label: "Settings", kind: "wide", cell: exchangeSettings },
@@ -140,6 +142,21 @@ function argumentsText(binding) {
     .map(protoHeader)
     .map(({ name, text }) => `${name}: ${text}`)
     .join(", ");
+}
+
+/** Shows the attributes of an SNS subscription under the names that SNS gives them.
+ * @param {Api.Binding} binding */
+function argumentsCell(binding) {
+  const headers = binding.arguments.map(protoHeader);
+  const role = headers.find(({ name }) => name === "x-sns")?.text;
+  if (role === undefined) {
+    return html`<span class="wrapped">${argumentsText(binding) || NONE}</span>`;
+  }
+  const attributes = headers
+    .filter(({ name }) => name !== "x-sns")
+    .map(({ name, text }) => `${name.replace(/^x-sns-/, "")}: ${text}`);
+  const label = role === "subscription" ? "SNS subscription" : "SNS redrive policy";
+  return html`${badge("neutral", label)} <span class="wrapped">${attributes.join(", ")}</span>`;
 }
 
 /** @type {Column<Api.Binding>[]} */
@@ -160,11 +177,7 @@ const BINDING_COLUMNS = [
     cell: (it) => (it.routing_key ? code(it.routing_key) : NONE),
     sort: (it) => it.routing_key,
   },
-  {
-    label: "Arguments",
-    kind: "wide",
-    cell: (it) => html`<span class="wrapped">${argumentsText(it) || NONE}</span>`,
-  },
+  { label: "Arguments", kind: "wide", cell: argumentsCell },
   {
     label: "Actions",
     kind: "actions",

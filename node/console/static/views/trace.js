@@ -181,6 +181,10 @@ function traceOf(trace) {
     origin.offset !== undefined && { partition: origin.partition, offset: origin.offset };
   const traceparent =
     record && fromProto(record, trace).headers.find((it) => it.name === "traceparent");
+  // The header names an ordinary exchange unless it has this type.
+  const snsTopic = record?.headers.find(
+    (it) => it.name === "x-quorumq-exchange" && it.type === "HEADER_TYPE_BYTES",
+  )?.value;
   const about = facts({
     Stored: isStored ? timestamp(trace.append_time_ms, true) : (ABSENCES[presence] ?? "Unknown"),
     "Entry id": trace.entry_id && code(trace.entry_id),
@@ -189,6 +193,7 @@ function traceOf(trace) {
       html`${code(shortName(producer.name) || `id ${producer.producer_id}`)}, sequence ${producer.sequence}`,
     Key: record?.key === undefined ? "" : code(preview(fromBase64(record.key))),
     "Dedup id": record?.dedup_id && code(record.dedup_id),
+    "SNS topic": snsTopic && code(preview(fromBase64(snsTopic))),
     "Value size": trace.value_bytes === undefined ? "" : size(trace.value_bytes),
     traceparent: traceparent && code(traceparent.text),
     [origin?.kind === "ORIGIN_KIND_REDRIVE" ? "Redriven copy of" : "Dead letter of"]: source
