@@ -194,7 +194,7 @@ test-operations: setup ## Test the console, deployment files and backups (needs 
 	$(PYTEST_REAL_NODES) tests/operations
 
 test-sqs: CLUSTERS = 2
-test-sqs: setup ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
+test-sqs: setup ## Test SQS and SNS with AWS SDKs and frameworks (needs Go and Node.js)
 	$(MAKE) --no-print-directory -C tests/sqs programs
 	$(PYTEST_REAL_NODES) tests/sqs
 

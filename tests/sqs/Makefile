@@ -4,10 +4,11 @@ PY ?= ../../.venv/bin/python
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
 QUERY_MODEL := build/query-model/sqs/2012-11-05/service-2.json
+TOMODACHI := build/tomodachi/.installed
 
 .PHONY: programs go-program lint format clean
 
-programs: go-program $(INSTALLED) $(QUERY_MODEL)
+programs: go-program $(INSTALLED) $(QUERY_MODEL) $(TOMODACHI)
 
 # The go command knows what is up to date.
 go-program:
@@ -25,6 +26,11 @@ $(QUERY_MODEL): query-requirements.txt
 	mkdir -p $(@D)
 	cp build/old-botocore/botocore/data/sqs/2012-11-05/service-2.json $@
 	rm -rf build/old-botocore
+
+$(TOMODACHI): tomodachi-requirements.txt
+	rm -rf $(@D)
+	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $(@D) -r $<
+	touch $@
 
 lint: $(INSTALLED)
 	@unformatted=$$(gofmt -l go) && test -z "$$unformatted" || { echo "run make format: $$unformatted"; exit 1; }

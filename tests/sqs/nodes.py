@@ -36,6 +36,7 @@ def _session(protocol: str) -> boto3.Session:
 def sqs_clients(
     cluster: LocalCluster,
     *,
+    service: str = "sqs",
     protocol: str = "json",
     key: tuple[str, str] = DUMMY_KEY,
     attempts: int = 1,
@@ -46,14 +47,14 @@ def sqs_clients(
     for node in cluster.nodes.values():
         assert urlsplit(node.sqs_url).hostname == "127.0.0.1"
         client = _session(protocol).client(
-            "sqs",
+            service,
             endpoint_url=node.sqs_url,
             aws_access_key_id=key[0],
             aws_secret_access_key=key[1],
             verify=cluster.client_options.get("ca_file"),
             config=config,
         )
-        assert client.meta.service_model.resolved_protocol == protocol
+        assert service != "sqs" or client.meta.service_model.resolved_protocol == protocol
         clients.append(client)
     return clients
 

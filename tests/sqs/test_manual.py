@@ -1,9 +1,11 @@
-"""Runs the Python examples of docs/protocols/sqs.md."""
+"""Runs the Python examples of docs/protocols/sqs.md and sns.md."""
 
 from __future__ import annotations
 
 import re
 from typing import Any
+
+import boto3
 
 from tests.client_harness.examples import run_example
 from tests.sqs.nodes import FOLDER, counts
@@ -22,3 +24,10 @@ async def test_the_examples_print_the_documented_output(cluster) -> None:
     with names["app"] as app:  # The Celery example only configures it.
         app.send_task("example")
     assert counts(names["sqs"], names["sqs"].get_queue_url(QueueName="celery")["QueueUrl"])[0] == 1
+
+
+async def test_the_example_of_sns_needs_only_the_environment(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(boto3, "DEFAULT_SESSION", None)
+    page = (FOLDER.parents[1] / "docs/protocols/sns.md").read_text(encoding="utf-8")
+    ((source, expected),) = _EXAMPLE.findall(page)
+    assert await run_example(source, {}) == expected

@@ -23,7 +23,8 @@ def run_program(sdk: str, cluster: LocalCluster, **variables: str) -> int:
     """Returns the number of tests that passed."""
     command, own = PROGRAMS[sdk]
     endpoints = ",".join(node.sqs_url for node in cluster.nodes.values())
-    environment = {**os.environ, "SQS_ENDPOINTS": endpoints, **own, **variables}
+    addresses = {"SQS_ENDPOINTS": endpoints, "AWS_ENDPOINT_URL": cluster.nodes[1].sqs_url}
+    environment = {**os.environ, **addresses, **own, **variables}
     done = subprocess.run(
         command, cwd=FOLDER, env=environment, capture_output=True, text=True, timeout=90
     )
@@ -34,7 +35,7 @@ def run_program(sdk: str, cluster: LocalCluster, **variables: str) -> int:
 
 @pytest.mark.parametrize("sdk", PROGRAMS)
 def test_an_sdk_works_with_dummy_keys(cluster, sdk) -> None:
-    assert run_program(sdk, cluster) == 4
+    assert run_program(sdk, cluster) == 5
 
 
 @pytest.mark.parametrize("sdk", PROGRAMS)
@@ -50,7 +51,7 @@ async def test_an_sdk_works_with_tls_and_signatures(secure_cluster, sdk) -> None
         SSL_CERT_FILE=ca_file,
         SQS_VERIFIES_SIGNATURES="1",
     )
-    assert passed == 5
+    assert passed == 6
 
 
 @pytest.mark.parametrize("protocol", ["json", "query"])

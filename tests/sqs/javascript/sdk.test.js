@@ -5,6 +5,8 @@ import { env } from "node:process";
 import { test } from "node:test";
 import { URL } from "node:url";
 
+import { InvalidParameterException, NotFoundException, SNS } from "@aws-sdk/client-sns";
+
 const sdk = await import(env.SQS_PACKAGE);
 const endpoints = env.SQS_ENDPOINTS.split(",");
 // Releases that use the Query protocol choose an error class by the old code, and then omit the code.
@@ -120,6 +122,36 @@ test("errors have their classes and codes", async () => {
   const entry = { Id: "same", MessageBody: "x" };
   await assert.rejects(first.sendMessageBatch({ QueueUrl, Entries: [entry, entry] }), sdk.BatchEntryIdsNotDistinct);
   await assert.rejects(first.sendMessageBatch({ QueueUrl, Entries: [] }), sdk.EmptyBatchRequest);
+});
+
+test("an SNS topic delivers to the queues whose filters match", async () => {
+  assert.equal(new URL(env.AWS_ENDPOINT_URL).hostname, "127.0.0.1");
+  const sns = new SNS({ maxAttempts: 1 });
+  const { TopicArn } = await sns.createTopic({ Name: `js-${randomUUID()}` });
+  async function subscribe(Attributes) {
+    const QueueUrl = await createQueue();
+    const queue = await first.getQueueAttributes({ QueueUrl, AttributeNames: ["QueueArn"] });
+    await sns.subscribe({ TopicArn, Protocol: "sqs", Endpoint: queue.Attributes.QueueArn, Attributes });
+    return QueueUrl;
+  }
+  const everything = await subscribe({});
+  const red = await subscribe({ RawMessageDelivery: "true", FilterPolicy: '{"color": ["red"]}' });
+
+  const Message = '<a href="x">&amp; ü 😀\r\n\t+%20</a>';
+  const { MessageId } = await sns.publish({ TopicArn, Message });
+  const envelope = JSON.parse((await receive(second, everything, 1))[0].Body);
+  assert.deepEqual([envelope.TopicArn, envelope.MessageId, envelope.Message], [TopicArn, MessageId, Message]);
+
+  const MessageAttributes = { color: { DataType: "String", StringValue: "red" } };
+  const PublishBatchRequestEntries = [{ Id: "only", Message: "red", MessageAttributes }];
+  const { Successful } = await sns.publishBatch({ TopicArn, PublishBatchRequestEntries });
+  assert.equal(Successful[0].Id, "only");
+  const [raw] = await receive(third, red, 1);
+  assert.deepEqual([raw.Body, raw.MessageAttributes.color.StringValue], ["red", "red"]);
+
+  await assert.rejects(subscribe({ FilterPolicy: '{"color": "red"}' }), InvalidParameterException);
+  await sns.deleteTopic({ TopicArn });
+  await assert.rejects(sns.publish({ TopicArn, Message }), NotFoundException);
 });
 
 test("a wrong secret is refused", { skip: !env.SQS_VERIFIES_SIGNATURES }, async () => {
