@@ -80,7 +80,8 @@ time for which it must be kept, and its value travels in a header.
 **sqs**: a value may be sent again to a FIFO queue, which must deduplicate it. The `ok` of a batch
 lists the values whose entries succeeded; the others are indeterminate.
 
-    sqs-send      {queue, group: null on a standard queue, values}
+    sqs-send      {queue, group: null on a standard queue, values}; a publish to an SNS topic has
+                  {subscribers: [queue, …]} in place of `queue`
     sqs-receive   {queue, visibility_s} → the same and {messages: [[value, copy], …]}, where `copy`
                   is the sequence number, or the message id on a standard queue
     sqs-delete    {queue, values}

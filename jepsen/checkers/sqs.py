@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, product
+from typing import Any
 
 from jepsen.checkers.faults import FaultLog
 from jepsen.checkers.findings import Findings
@@ -52,7 +54,7 @@ class SqsChecker:
 
     def __init__(self, faults: FaultLog) -> None:
         self._faults = faults
-        self._messages: dict[int, _Message] = {}
+        self._messages: dict[tuple[str, int], _Message] = {}  # by queue and value
         self._began: dict[int | str, HistoryEvent] = {}
         self._receives: list[_Receive] = []
         self._rejections: list[HistoryEvent] = []
@@ -96,19 +98,19 @@ class SqsChecker:
                 values = [number for number, _ in value["messages"]]
                 self._receives.append(_Receive(self._began[event["process"]], event, values))
         elif (function, kind) == ("sqs-send", "invoke"):
-            for number in value["values"]:
-                message = _Message(number, value["queue"], value["group"], index)
-                self._messages.setdefault(number, message)
+            for queue, number in _copies(value):
+                message = _Message(number, queue, value["group"], index)
+                self._messages.setdefault((queue, number), message)
         elif milestone := _MILESTONES.get((function, kind)):
-            for number in value["values"]:
-                if (known := self._messages.get(number)) and getattr(known, milestone) == NEVER:
+            for key in _copies(value):
+                if (known := self._messages.get(key)) and getattr(known, milestone) == NEVER:
                     setattr(known, milestone, index)
 
     def _attribute(self, receive: _Receive, findings: Findings) -> None:
         index, queue = receive.ended["index"], receive.ended["value"]["queue"]
         for value, copy in receive.ended["value"]["messages"]:
-            message = self._messages.get(value)
-            if message is None or message.queue != queue or message.sent > index:
+            message = self._messages.get((queue, value))
+            if message is None or message.sent > index:
                 findings.add("unexpected", f"nobody sent message {value} to {queue}", index)
                 continue
             message.copies.setdefault(copy, index)
@@ -140,6 +142,11 @@ _MILESTONES = {
     ("sqs-delete", "ok"): "deleted",
     ("sqs-release", "invoke"): "releasing",
 }
+
+
+def _copies(value: dict[str, Any]) -> Iterable[tuple[str, int]]:
+    """Returns the queue and value of each message that an operation concerns."""
+    return product(value.get("subscribers") or [value["queue"]], value["values"])
 
 
 def _overlap(first: _Receive, second: _Receive) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import boto3
 from botocore.config import Config
@@ -18,7 +18,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 TIMEOUT_S = 2.5
 _AVOIDED_S = 3.0
 _THREADS = 32
-_RETRIED_CODES = ("RequestThrottled", "RequestTimeout")
+_RETRIED_CODES = ("RequestThrottled", "Throttled", "RequestTimeout")
 
 
 class SqsIndeterminate(Exception):
@@ -38,6 +38,7 @@ class SqsNodes:
         urls: Iterable[str],
         random: Random,
         *,
+        service: Literal["sqs", "sns"] = "sqs",
         access_key: tuple[str, str] = ("unused", "unused"),
         ca_file: str | None = None,
     ) -> None:
@@ -50,8 +51,9 @@ class SqsNodes:
             proxies={},
         )
         session = boto3.Session(*access_key, region_name="us-east-1")
+        connect: Callable[..., Any] = session.client
         self._clients = [
-            session.client("sqs", endpoint_url=url, config=config, verify=ca_file) for url in urls
+            connect(service, endpoint_url=url, config=config, verify=ca_file) for url in urls
         ]
         self._avoided_until = dict.fromkeys(self._clients, 0.0)
         self._random = random

@@ -1,10 +1,13 @@
-"""Sends, receives and deletes messages of FIFO and standard queues through boto3."""
+"""Sends, receives and deletes messages of FIFO and standard queues through boto3, and publishes
+to SNS topics that feed the same queues."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from random import Random
 from typing import Any
@@ -17,8 +20,11 @@ from jepsen.security import USER
 from jepsen.workloads.workload import ProcessEnded, Workload, WorkloadOptions, together
 
 QUEUES = ("first.fifo", "second.fifo", "standard")
+# The first subscriber of a topic gets envelopes, and the second raw messages.
+TOPICS = {"events.fifo": ("first.fifo", "second.fifo"), "news": ("standard",)}
+DESTINATIONS = (*QUEUES, *TOPICS)
 PORT = 9324
-SENDERS, RECEIVERS = 3, 4  # of each queue
+SENDERS, RECEIVERS = 3, 4  # of each destination, and of each queue
 GROUPS = 3  # of each sender
 BATCH_MAX = 4
 SEND_SHARE = 0.1  # of the rate; the receivers must keep up
@@ -57,11 +63,12 @@ class _Process:
 
 class SqsWorkload(Workload):
     """Each request goes to a random node, so most receipts are used on another node than the one
-    that issued them. Senders to FIFO queues repeat a batch until it is acknowledged."""
+    that issued them. Senders to FIFO queues and topics repeat a batch until it is
+    acknowledged."""
 
     actions = ("admin",)  # The clients create their queues.
     client = "boto3"
-    milestones = frozenset(QUEUES)  # Messages have been deleted from each.
+    milestones = frozenset(DESTINATIONS)  # A queue has had deletions, and a topic publishes.
 
     def __init__(
         self, cluster: TestedCluster, recorder: Recorder, random: Random, options: WorkloadOptions
@@ -69,29 +76,35 @@ class SqsWorkload(Workload):
         super().__init__(cluster, recorder, random, options)
         self._values = count()
         self._urls: dict[str, str] = {}
+        self._topic_arns: dict[str, str] = {}
         for node_id, node in cluster.nodes.items():
             node.settings["sqs_listen"] = f"{address_of(node_id)}:{PORT}"
 
     async def set_up(self) -> None:
         addresses = [node.settings["sqs_listen"] for node in self.cluster.nodes.values()]
         if (ca_file := self.cluster.access.ca_file) is None:
-            self._nodes = SqsNodes([f"http://{address}" for address in addresses], self.random)
+            connect = partial(SqsNodes, [f"http://{address}" for address in addresses], self.random)
         else:
             async with await self.cluster.connect_as_root() as client:
                 key = await client.security.create_token(USER, access_key=True)
-            self._nodes = SqsNodes(
+            connect = partial(
+                SqsNodes,
                 [f"https://{address}" for address in addresses],
                 self.random,
                 access_key=(key.token.token_id, key.secret),
                 ca_file=str(ca_file),
             )
+        self._nodes = connect()
+        self._sns = connect(service="sns")
         async with asyncio.timeout(DRAIN_S):
             for queue in QUEUES:
-                await self._create(queue)
+                await self._create_queue(queue)
+            for topic in TOPICS:
+                await self._create_topic(topic)
 
     async def run(self) -> None:
         await together(
-            *(self._keep_sending(queue, n) for queue in QUEUES for n in range(SENDERS)),
+            *(self._keep_sending(name, n) for name in DESTINATIONS for n in range(SENDERS)),
             *(self._keep_receiving(queue) for queue in QUEUES for _ in range(RECEIVERS)),
         )
 
@@ -104,46 +117,77 @@ class SqsWorkload(Workload):
         with suppress(ProcessEnded):  # The history records it.
             await self.operate(self.recorder.new_process(), "drain", None, drain)
         self._nodes.close()
+        self._sns.close()
 
-    async def _create(self, queue: str) -> None:
+    async def _create_queue(self, queue: str) -> None:
         attributes = {"FifoQueue": "true"} if queue.endswith(".fifo") else {}
-        while queue not in self._urls:
-            try:
-                created = await self._nodes.call(
-                    "create_queue", QueueName=queue, Attributes=attributes
-                )
-                self._urls[queue] = created["QueueUrl"]
-            except SqsIndeterminate:  # A new cluster has yet to agree on its machine version.
-                await asyncio.sleep(RETRY_S)
+        created = await _persist(
+            self._nodes, "create_queue", QueueName=queue, Attributes=attributes
+        )
+        self._urls[queue] = created["QueueUrl"]
 
-    async def _keep_sending(self, queue: str, sender: int) -> None:
+    async def _create_topic(self, topic: str) -> None:
+        attributes = {"FifoTopic": "true"} if topic.endswith(".fifo") else {}
+        created = await _persist(self._sns, "create_topic", Name=topic, Attributes=attributes)
+        self._topic_arns[topic] = created["TopicArn"]
+        for position, queue in enumerate(TOPICS[topic]):
+            found = await _persist(
+                self._nodes,
+                "get_queue_attributes",
+                QueueUrl=self._urls[queue],
+                AttributeNames=["QueueArn"],
+            )
+            await _persist(
+                self._sns,
+                "subscribe",
+                TopicArn=created["TopicArn"],
+                Protocol="sqs",
+                Endpoint=found["Attributes"]["QueueArn"],
+                Attributes={"RawMessageDelivery": "true" if position else "false"},
+            )
+
+    async def _keep_sending(self, destination: str, sender: int) -> None:
         process = _Process(self.recorder)
-        async for _ in self.pace(round(len(QUEUES) * SENDERS / SEND_SHARE)):
+        async for _ in self.pace(round(len(DESTINATIONS) * SENDERS / SEND_SHARE)):
             values = [next(self._values) for _ in range(self.random.randint(1, BATCH_MAX))]
-            if not queue.endswith(".fifo"):
-                await self._send(process, queue, None, values)
+            if not destination.endswith(".fifo"):
+                await self._send(process, destination, None, values)
                 continue
-            group = f"{sender}-{self.random.randrange(GROUPS)}"
+            group = f"{destination}-{sender}-{self.random.randrange(GROUPS)}"
             while values and not self.stopping:
-                stored = await self._send(process, queue, group, values)
+                stored = await self._send(process, destination, group, values)
                 values = [value for value in values if value not in stored]
 
     async def _send(
-        self, process: _Process, queue: str, group: str | None, values: list[int]
+        self, process: _Process, destination: str, group: str | None, values: list[int]
     ) -> list[int]:
         """Returns the values that were acknowledged."""
-        entries = [{"Id": str(value), "MessageBody": str(value)} for value in values]
+        is_topic = destination in TOPICS
+        body = "Message" if is_topic else "MessageBody"
+        entries = [{"Id": str(value), body: str(value)} for value in values]
         if group is not None:
             for entry in entries:
                 entry |= {"MessageGroupId": group, "MessageDeduplicationId": entry["Id"]}
         stored: list[int] = []
 
         async def send() -> dict[str, Any]:
-            stored.extend(await self._batch("send_message_batch", queue, entries))
+            if is_topic:
+                stored.extend(await self._publish(destination, entries))
+            else:
+                stored.extend(await self._batch("send_message_batch", destination, entries))
             return {"values": stored}
 
-        await process.operate("sqs-send", {"queue": queue, "group": group, "values": values}, send)
+        target = {"subscribers": TOPICS[destination]} if is_topic else {"queue": destination}
+        await process.operate("sqs-send", {**target, "group": group, "values": values}, send)
         return stored
+
+    async def _publish(self, topic: str, entries: list[dict[str, Any]]) -> list[int]:
+        response = await self._sns.call(
+            "publish_batch", TopicArn=self._topic_arns[topic], PublishBatchRequestEntries=entries
+        )
+        if published := _succeeded(response):
+            self.achieved.add(topic)
+        return published
 
     async def _keep_receiving(self, queue: str) -> None:
         process = _Process(self.recorder)
@@ -174,7 +218,7 @@ class SqsWorkload(Workload):
             )
             messages = []
             for message in response.get("Messages", ()):
-                value = int(message["Body"])
+                value = _value_in(message["Body"])
                 receipts[value] = message["ReceiptHandle"]
                 copy = message.get("Attributes", {}).get("SequenceNumber", message["MessageId"])
                 messages.append([value, copy])
@@ -201,12 +245,8 @@ class SqsWorkload(Workload):
         return not receipts or await process.operate(function, asked, settle)
 
     async def _batch(self, operation: str, queue: str, entries: list[dict[str, Any]]) -> list[int]:
-        """Returns the values of the entries that succeeded."""
         response = await self._nodes.call(operation, QueueUrl=self._urls[queue], Entries=entries)
-        succeeded = [int(entry["Id"]) for entry in response.get("Successful", ())]
-        if not succeeded and not response["Failed"][0]["SenderFault"]:
-            raise SqsIndeterminate(str(response["Failed"][0]))
-        return succeeded
+        return _succeeded(response)
 
     async def _drain(self, queue: str) -> None:
         process = _Process(self.recorder)
@@ -220,3 +260,24 @@ class SqsWorkload(Workload):
                 )
                 if all(response["Attributes"][name] == "0" for name in _COUNTS):
                     return
+
+
+async def _persist(nodes: SqsNodes, operation: str, **parameters: Any) -> Any:
+    while True:
+        try:
+            return await nodes.call(operation, **parameters)
+        except SqsIndeterminate:  # A new cluster has yet to agree on its machine version.
+            await asyncio.sleep(RETRY_S)
+
+
+def _succeeded(response: dict[str, Any]) -> list[int]:
+    """Returns the values of a batch's entries that succeeded."""
+    succeeded = [int(entry["Id"]) for entry in response.get("Successful", ())]
+    if not succeeded and not response["Failed"][0]["SenderFault"]:
+        raise SqsIndeterminate(str(response["Failed"][0]))
+    return succeeded
+
+
+def _value_in(body: str) -> int:
+    is_envelope = body.startswith("{")
+    return int(json.loads(body)["Message"] if is_envelope else body)

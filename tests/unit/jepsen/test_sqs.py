@@ -37,13 +37,13 @@ class SqsScript(ToldHistory):
         self.begin_receive(1, queue, visibility_s)
         self.end_receive(1, *values, queue=queue, copy=copy)
 
-    def delete(self, *values: int, end: str = "ok") -> None:
-        self.tell(2, "invoke", "sqs-delete", {"values": list(values)})
-        self.tell(2, end, "sqs-delete", {"values": list(values)})
+    def delete(self, *values: int, end: str = "ok", queue: str = FIFO) -> None:
+        self.tell(2, "invoke", "sqs-delete", {"queue": queue, "values": list(values)})
+        self.tell(2, end, "sqs-delete", {"queue": queue, "values": list(values)})
 
     def consume(self, *values: int, queue: str = FIFO) -> None:
         self.receive(*values, queue=queue)
-        self.delete(*values)
+        self.delete(*values, queue=queue)
 
     def outcome(self, drain: str = "ok") -> str:
         """Ends the run and returns the kinds of anomalies, or the verdict if there are none."""
@@ -62,6 +62,18 @@ def history() -> SqsScript:
 @pytest.mark.parametrize(("end", "expected"), [("ok", "lost"), ("info", "valid")])
 def test_only_an_acknowledged_message_must_arrive(history, group, end, expected) -> None:
     history.put(1, group=group, end=end)
+    assert history.outcome() == expected
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"), [((1, 2), "valid"), ((1,), "lost"), ((2, 1), "key-order")]
+)
+def test_each_subscriber_must_get_what_was_published_in_order(history, second, expected) -> None:
+    asked = {"subscribers": [FIFO, "other.fifo"], "group": "g", "values": [1, 2]}
+    history.tell(0, "invoke", "sqs-send", asked)
+    history.tell(0, "ok", "sqs-send", asked)
+    history.consume(1, 2)
+    history.consume(*second, queue="other.fifo")
     assert history.outcome() == expected
 
 
@@ -174,7 +186,9 @@ def test_a_received_message_is_hidden(history, excuse) -> None:
     history.put(1)
     history.receive(1, visibility_s=2)
     if excuse:
-        history.tell(NEMESIS if excuse == "clock" else 3, "invoke", excuse, {"values": [1]})
+        history.tell(
+            NEMESIS if excuse == "clock" else 3, "invoke", excuse, {"queue": FIFO, "values": [1]}
+        )
     history.receive(1, visibility_s=2)
     history.delete(1)
     assert history.outcome() == ("valid" if excuse else "redelivered-held")
