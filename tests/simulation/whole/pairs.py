@@ -21,6 +21,7 @@ CLIENTS = {
     "native_streams": ("native stream",),
     "native_transactions": ("native transaction",),
     "redis": ("Redis",),
+    "sns": ("SNS",),
     "sqs": ("SQS",),
     "stomp": ("STOMP", "STOMP transaction"),
 }
@@ -49,6 +50,8 @@ Random(0).shuffle(_RARE_PAIRS)
 _PAIR_EVERY = 5
 _OPERATOR_EVERY = 3
 _BACKLOG_EVERY = 11
+_SNS_PERIOD = 13
+_SNS_PER_PERIOD = 3
 _DEPLOYMENT_PERIOD = 7
 _DEPLOYMENTS_PER_PERIOD = 3
 
@@ -65,6 +68,8 @@ def required_features(seed):
         required.add("deployments")
     if seed % _BACKLOG_EVERY == _BACKLOG_EVERY - 1 and not required:  # Its clients have no logins.
         required.add("backlogs")
+    elif seed % _SNS_PERIOD >= _SNS_PERIOD - _SNS_PER_PERIOD:
+        required.add("sns")
     return required
 
 

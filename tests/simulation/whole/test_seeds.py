@@ -52,6 +52,13 @@ def test_wide_and_single_messages_are_stored_once_and_in_order(seed):
     assert report.facts["fan-out: grouped copies"] > 0 or report.facts["rolling upgrade"]
 
 
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_the_subscribers_of_an_sns_topic_get_each_message_once_and_in_order(seed):
+    report = run_seed(seed, "sns")
+    assert report.failure() == ""
+    assert report.facts["SNS: copies compared"] > 0 or report.facts["rolling upgrade"]
+
+
 @pytest.mark.parametrize("seed", tiered(range(40), quick=0, longer=1))
 def test_the_messages_of_a_deployment_end_where_its_configuration_permits(seed):
     report = run_seed(seed, "deployments")
