@@ -99,7 +99,11 @@ class AmqpQueueClient:
         await self.send(name)
 
     async def send(self, name: bytes) -> None:
-        await self._call(_method(1, 60, 40, b"\0\0\0", _short(name), b"\x01") + _CONTENT, _ACK)
+        await self.publish(b"", name)
+
+    async def publish(self, exchange: bytes, key: bytes) -> None:
+        method = _method(1, 60, 40, b"\0\0", _short(exchange), _short(key), b"\x01")
+        await self._call(method + _CONTENT, _ACK)
 
     async def length(self, name: bytes) -> int:
         return int.from_bytes((await self._declare(name, _PASSIVE))[-8:-4])
@@ -125,7 +129,7 @@ class AmqpQueueClient:
 
 
 @asynccontextmanager
-async def amqp_client(url: str) -> AsyncIterator[QueueClient]:
+async def amqp_client(url: str) -> AsyncIterator[AmqpQueueClient]:
     client = AmqpQueueClient(url)
     await client.connect()
     try:

@@ -206,6 +206,18 @@ SCENARIOS: Mapping[str, Scenario] = {
         (Target("added_cpu_percent", "<=", 5), Target("added_rss_mb", "<=", 100)),
         sqs=True,
     ),
+    "sns-fan-out": Scenario(
+        "CPU of an SNS publish to ten queues, relative to an SQS send plus that fan-out over AMQP",
+        (Target("ratio", "<=", 1.5), Target("raw_ratio", "<=", 1.5)),
+        sqs=True,
+        amqp=True,
+        nodes_min=1,
+    ),
+    "sns-filters": Scenario(
+        "CPU of an SNS publish through 1,000 filtered subscriptions, relative to 100",
+        (Target("ratio", "<=", 10),),
+        sqs=True,
+    ),
     "idle": Scenario(
         "CPU and memory with 300 idle partitions",
         (Target("cpu_percent", "<=", 10), Target("rss_mb", "<=", 250)),
