@@ -145,18 +145,15 @@ class Claims:
             occupant = await self._host.calls.ask(
                 0, _CLAIM, request, timeout_s=_TIMEOUT_S, endpoint=endpoint
             )
-        except PeerError as error:
-            if error.code not in ("WRONG_CLUSTER", "UNIMPLEMENTED"):
-                return
-            # An older release serves no claims, and only admits the call if it has no cluster.
-            occupant = pb.Occupant(has_cluster=error.code == "WRONG_CLUSTER")
+        except PeerError:
+            return
         if occupant.shown_cluster_id == shown(cluster_id):
             self._occupants.pop(node_id, None)  # it has joined since it refused the stream
             return
         if occupant.has_cluster and occupant != self._occupants.get(node_id):
             logger.error(
                 "a node of another cluster (%s) answers at %s, the address of node %d",
-                occupant.shown_cluster_id or "id unknown",
+                occupant.shown_cluster_id,
                 endpoint,
                 node_id,
             )

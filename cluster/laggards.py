@@ -260,8 +260,6 @@ class Laggards:
             response = await self._calls.ask(node_id, REPORT, request, timeout_s=_CALL_TIMEOUT_S)
         except PeerError as error:
             logger.debug("node %d takes no report on its catch-ups: %s", node_id, error)
-            if error.code == "UNIMPLEMENTED":  # It runs an earlier release.
-                receiver.is_limited = False
             return
         receiver.is_limited = response.is_limited
         for fetched in response.fetched:

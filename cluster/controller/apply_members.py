@@ -142,8 +142,8 @@ def register_member(tables: Tables, command: RegisterMember) -> CatalogReply:
 def refuse_worker(tables: Tables, announced: Announcement) -> CatalogRefused | None:
     """Returns why a worker other than worker 0 cannot register yet, or None.
 
-    The member that forwards a registration must check this too, because an older release would
-    apply the command without `parent_id`.
+    The member that forwards a registration checks this too, which keeps the attempts of a waiting
+    worker out of the log.
     """
     if not announced.parent_id:
         return None

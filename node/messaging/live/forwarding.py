@@ -118,13 +118,8 @@ class LiveLink(OrderedLink[_Forwarded, pb.LiveForwardRequest, pb.LiveForwardResp
             _report(parcel, count)
 
     def _unanswered(self, parcels: Sequence[_Forwarded], error: PeerError) -> None:
-        is_older_release = error.code == "UNIMPLEMENTED"
-        if is_older_release:
-            self._mark_quiet(parcels)
         for parcel in parcels:
-            if is_older_release:
-                self._end(parcel)
-            elif self._is_overdue(parcel):
+            if self._is_overdue(parcel):
                 self._drop(parcel)
             _report(parcel, 0)
 

@@ -322,8 +322,7 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     info = pb.QueueInfo(account=total_account(parts))
     info.ready_messages = sum(part.ready_messages for part in parts)
     info.unacknowledged_messages = sum(part.unacknowledged_messages for part in parts)
-    if all(part.HasField("delayed_messages") for part in parts):  # Older leaders omit it.
-        info.delayed_messages = sum(part.delayed_messages for part in parts)
+    info.delayed_messages = sum(part.delayed_messages for part in parts)
     if withheld := sum(part.withheld_messages for part in parts):
         most = max(parts, key=lambda part: part.withheld_messages)
         info.withheld_messages = withheld
@@ -338,7 +337,7 @@ def total_counts(parts: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
     return info
 
 
-_NO_COUNTS = total_counts([pb.QueueInfo(delayed_messages=0, activity={})])
+_NO_COUNTS = total_counts([pb.QueueInfo(activity={})])
 
 
 def _refuse_other_settings(queue: NamedQueue, asked: pb.QueueConfig) -> None:
