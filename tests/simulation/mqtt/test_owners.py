@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mqtt.owners import coordinator as coordinator_module
 from node.messaging.mqtt.owners.coordinator import SUCCESSOR_WAIT_S, WILL_WAIT_S
@@ -82,8 +81,17 @@ class Owners:
         )
         return one
 
-    async def connected(self, *names):
-        return await self._services[1].connected("default", names, Deadline(10))
+    def connected(self, *names):
+        """Returns the node of each client that is connected, according to its coordinator."""
+        node_ids = {}
+        for name in names:
+            key = f"default/{name}"
+            terms = self._services[self.leader(name)]._terms
+            if term := terms.get(group_among(self.coordinators(), key)):
+                for claim in term._claims_by_key.get(key, ()):
+                    if lease := term._leases.get(claim.lease_id):
+                        node_ids.setdefault(name, lease.row.node_id)
+        return node_ids
 
     def coordinators(self):
         return self.cluster.brokers()[0].catalog.internal_topic(MQTT_OWNERS_TOPIC).group_ids
@@ -127,7 +135,7 @@ def test_a_takeover_closes_the_old_connection_and_publishes_its_will_first(owner
         assert new.claim.epoch > old.claim.epoch
         assert now() - began_at < 0.5
         assert (other.claim.is_held, owners.abandoned) == (True, [])
-        assert await owners.connected("a", "b") == {"a": 2}
+        assert owners.connected("a", "b") == {"a": 2}
 
     owners.run(scenario)
 

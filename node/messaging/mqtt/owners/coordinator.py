@@ -189,17 +189,6 @@ class CoordinatorTerm:
         await self.rows.committed()
         return response
 
-    async def owners(self, request: pb.MqttOwnersRequest) -> pb.MqttOwners:
-        await self._ready(self._is_loaded)
-        await self.rows.local.group.read_index()
-        response = pb.MqttOwners()
-        async for key in PacedItems(request.keys, _CLAIMS_PER_TURN):
-            for claim in self._claims_by_key.get(key, ()):
-                if (lease := self._leases.get(claim.lease_id)) is not None:
-                    response.node_ids[key] = lease.row.node_id
-                    break
-        return response
-
     async def _ready(self, loaded: asyncio.Event) -> None:
         await loaded.wait()
         if not self.rows.is_current:

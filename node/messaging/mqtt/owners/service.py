@@ -21,7 +21,6 @@ from node.base.background.rounds import SharedRounds
 from node.base.background.timing import QUICK_RETRY_S, poll_until, retry
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.rpc.fan_out import ask_each
 from node.messaging.mqtt.owners.coordinator import CoordinatorTerm
 from node.messaging.mqtt.owners.duties import CloseSession, Duties, PublishWill
 from node.messaging.mqtt.owners.lease import (
@@ -74,7 +73,6 @@ class SessionOwners:
             router.offer("mqtt.renew_lease", self._renew_here, relays=True),
             router.offer("mqtt.change_claims", self._change_here, changes=True, relays=True),
         )
-        self._read_owners = router.offer("mqtt.read_owners", self._owners_here, relays=True)
         router.watch_led(self._leader_changed)
 
     async def claim(
@@ -120,27 +118,6 @@ class SessionOwners:
         except TaskGroupClosing:
             raise RequestRefused("NODE_DRAINING", "the node is stopping") from None
 
-    async def connected(
-        self, namespace: str, client_ids: Iterable[str], deadline: Deadline
-    ) -> dict[str, int]:
-        """Returns the node of each client that is connected. Raises RequestRefused NO_LEADER."""
-        coordinators = await self._placement.existing(deadline)
-        requests: dict[int, pb.MqttOwnersRequest] = {}  # by group id
-        # The first claim creates the coordinators, so without them no client is connected.
-        for client_id in client_ids if coordinators else ():
-            key = f"{namespace}/{client_id}"
-            request = requests.setdefault(group_among(coordinators, key), pb.MqttOwnersRequest())
-            request.keys.append(key)
-
-        async def ask(group_id: int) -> pb.MqttOwners:
-            return await self._router.ask(group_id, self._read_owners, requests[group_id], deadline)
-
-        return {
-            key.partition("/")[2]: answer.node_ids[key]
-            for answer in await ask_each(list(requests), ask)
-            for key in sorted(answer.node_ids)
-        }
-
     async def stop(self, *, within_s: float) -> None:
         """Waits for the releases, so that the clients need not wait for this node's leases."""
 
@@ -173,11 +150,6 @@ class SessionOwners:
         self, local: LocalReplica, request: pb.MqttClaimChanges
     ) -> pb.MqttClaimsChanged:
         return await self._ensure_term(local).change(request)
-
-    async def _owners_here(
-        self, local: LocalReplica, request: pb.MqttOwnersRequest
-    ) -> pb.MqttOwners:
-        return await self._ensure_term(local).owners(request)
 
     def _leader_changed(self, group_id: int) -> None:
         topic = self._placement.known
