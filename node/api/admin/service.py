@@ -75,7 +75,7 @@ class AdminService:
         PolicyMoves(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth, tiering)
         self.metadata = MetadataService(cluster, router, access)
-        self.topology = Topology(cluster, router, access)
+        self.topology = Topology(router, access)
         self.cluster = AdminCluster(cluster, router, access, disk, limits, exposure, counters)
         self.operations = AdminOperations(
             cluster, router, access, self.cluster.leader_view, replication

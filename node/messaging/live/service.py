@@ -125,10 +125,6 @@ class LiveFanOut:
             if not subscribers:
                 del self._spaces[subscription.space]
 
-    @property
-    def is_announced(self) -> bool:
-        return not self._announcements
-
     async def announced(self) -> None:
         """Returns when all nodes send here what the present subscriptions match. It waits only
         after the first one of a space, and for about QUIET_S if a node is silent."""

@@ -82,9 +82,6 @@ class ConnectionLink(Declarer, Protocol):
     def fail(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
         """Closes the connection. `ids` are those of the method that has failed."""
 
-    def close(self, why: str) -> None:
-        """Closes the connection with CONNECTION_FORCED."""
-
     def count_blocked(self, change: int) -> None:
         """Counts the channels that wait to publish. If the client supports it, the first one
         causes connection.blocked, and the end of the last one connection.unblocked."""
@@ -102,10 +99,6 @@ class ChannelLink(Protocol):
 
     @property
     def connection(self) -> ConnectionLink: ...
-
-    @property
-    def publishing(self) -> Any:
-        """Returns the channel's `ChannelPublishing`, which is created at its first use."""
 
     @property
     def consuming(self) -> Any:

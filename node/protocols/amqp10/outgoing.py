@@ -185,11 +185,6 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
         if self._owes_flow:
             self._answer_flow()
 
-    def send_flow(self, properties: dict[str, Any] | None = None) -> None:
-        # Clients take `drain` for the end of their drain.
-        is_drained = self._is_draining and not self._owes_flow
-        self._send_flow(drain=is_drained, properties=properties or {})
-
     def _answer_flow(self) -> None:
         """Restarts `_flow_task`, as a running one may rely on counts from before the request."""
         if self._flow_task is not None:

@@ -108,9 +108,6 @@ class SourceLink(Link, Protocol):
         """Sends an encoded message, for which `room` has just been positive. The outcome comes
         with the receipt. This neither raises nor calls the terminus."""
 
-    def send_flow(self, properties: dict[str, Any] | None = None) -> None:
-        """Tells the client the state of the link."""
-
 
 class Retirement(Protocol):
     """Holds deliveries whose outcome is part of a transaction. One method must be called."""

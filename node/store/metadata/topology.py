@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID, MemberState
 from node.base.rpc.call import Call, Deadline
 from node.store.metadata.catalog_access import CatalogAccess, shown
@@ -48,8 +47,7 @@ class PartitionReplicas(NamedTuple):
 class Topology:
     """Serves protocols whose clients choose the node for each partition themselves."""
 
-    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
-        self._cluster = cluster
+    def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
         self._router = router
         self._access = access
         self._catalog = access.catalog

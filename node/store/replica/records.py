@@ -130,11 +130,11 @@ class PartitionRecords:
         row = self.index.find(offset)
         return row if row is not None and row.base_offset <= offset else None
 
-    def live_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+    def live_rows(self, offset: int) -> Iterator[RecordRow]:
         """Like `index.rows`, but leaves out the batches that are aborted or wholly compacted."""
         if not self.machine.compacted:
-            return self.index.rows(offset, reader)
-        return self._surviving_rows(self.index.rows, offset, reader)
+            return self.index.rows(offset)
+        return self._surviving_rows(self.index.rows, offset, None)
 
     def _surviving_rows(
         self,

@@ -49,7 +49,6 @@ class Selector:
     """
 
     text: str
-    identifiers: frozenset[str]
     cost_us: int
     equalities: tuple[Equality, ...]
     _test: Evaluate
@@ -99,9 +98,8 @@ def _compiled(text: str) -> Selector:
     if (selector := _in_use.get(text)) is None:
         parser = Parser(text)
         condition = parser.parse()
-        names = frozenset(parser.identifiers)
         test = condition.test or condition.evaluate
-        selector = Selector(text, names, parser.operands, condition.equalities, test)
+        selector = Selector(text, parser.operands, condition.equalities, test)
         _in_use[text] = selector
     return selector
 

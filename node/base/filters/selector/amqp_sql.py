@@ -74,7 +74,7 @@ def compile_sql(text: str) -> Selector:
         raise SelectorError(1, f"a filter may have at most {CHARACTERS_MAX} characters")
     parser = _SqlParser(_tokens_of(text))
     test = parser.parse().evaluate
-    return Selector(text, frozenset(parser.identifiers), _OPERAND_US * parser.operands, (), test)
+    return Selector(text, _OPERAND_US * parser.operands, (), test)
 
 
 def binary_text(data: bytes) -> str:
@@ -201,8 +201,7 @@ class _SqlParser(TokenReader):
             self._expect(")")
             return build.identifier(NOW_MS)
         if token := self._accept("name", "delimited"):
-            self.identifiers.append(_identifier(token))
-            return build.identifier(self.identifiers[-1])
+            return build.identifier(_identifier(token))
         token = self._accept(*_LITERALS) or self._refuse("an identifier, a literal or (")
         return build.literal(_LITERALS[token.kind](token))
 

@@ -38,7 +38,6 @@ class TokenReader:
     """
 
     def __init__(self, tokens: Iterator[Token]) -> None:
-        self.identifiers: list[str] = []
         self.operands = 0
         self._tokens = tokens
         self._next = next(tokens)
@@ -227,8 +226,7 @@ class Parser(TokenReader):
 
     def _atom(self) -> Expression:
         if token := self._accept("name", "quoted"):
-            self.identifiers.append(token.text if token.kind == "name" else unquoted(token))
-            return build.identifier(self.identifiers[-1])
+            return build.identifier(token.text if token.kind == "name" else unquoted(token))
         if token := self._accept("text"):
             return build.literal(unquoted(token))
         if token := self._accept("integer", "double"):

@@ -87,10 +87,6 @@ class TopicSettings:
     uses_append_time: bool = False
     kafka_limits: KafkaLimits | None = None
 
-    @property
-    def is_tiered(self) -> bool:
-        return bool(self.local_retention_bytes or self.local_retention_ms)
-
 
 def asks_for_tiering(config: pb.TopicConfig | PolicySettings) -> bool:
     return bool(config.local_retention_bytes or config.local_retention_ms)

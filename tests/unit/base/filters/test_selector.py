@@ -123,8 +123,9 @@ def test_nested_ranges_and_long_alternatives_read_a_value_once() -> None:
         assert reads == ["a"]
 
 
-def test_identifiers_are_listed() -> None:
-    assert compile_selector('a = b OR "c""d" > a').identifiers == {"a", "b", 'c"d'}
+def test_identifiers_are_looked_up_without_their_quotes() -> None:
+    values = {"a": 1, "b": 2, 'c"d': 3}
+    assert compile_selector('a = b OR "c""d" > a').matches(values.get)
 
 
 @pytest.mark.parametrize(
