@@ -17,8 +17,8 @@ from node.api.auth.permissions import (
     Permission,
     Principal,
 )
-from node.base.rpc.errors import RequestRefused
-from node.store.metadata.topics.model import is_short_name
+from node.base.rpc.errors import RequestRefused, bad_request
+from node.store.metadata.topics.model import is_short_name, namespace_of
 from node.store.metadata.topics.names import escape
 
 DEFAULT_NAMESPACE = "default"
@@ -73,6 +73,13 @@ class RequestContext:
             text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
             raise RequestRefused("BAD_NAME", text)
         return namespace
+
+    def resolve_namespace_with_topic(self, requested: str, topic: str, topic_field: str) -> str:
+        """Like `resolve_namespace`, for a request whose topic may name the namespace too."""
+        named = namespace_of(topic) if "/" in topic else ""
+        if named and requested not in ("", named):
+            raise bad_request(topic_field, f"is not in namespace {requested[:200]}")
+        return self.resolve_namespace(requested or named)
 
     def queue_key(self, name: str, namespace: str = "") -> str:
         """Returns the name under which the catalog and ACL entries know a client's queue."""

@@ -27,7 +27,7 @@ from node.store.metadata.policies.queues import (
     subscription_values,
 )
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
-from node.store.metadata.topics.model import SubscriptionKind, namespace_of
+from node.store.metadata.topics.model import SubscriptionKind
 from quorumq.v1 import policies_pb2 as pb
 
 
@@ -164,10 +164,7 @@ def _namespace(request: pb.GetEffectiveSettingsRequest, context: RequestContext)
         raise bad_request("queue", "or topic or exchange is required")
     if request.subscription and not request.topic:
         raise bad_request("subscription", "needs a topic")
-    named = namespace_of(request.topic) if "/" in request.topic else ""
-    if named and request.namespace not in ("", named):
-        raise bad_request("topic", f"is not in namespace {request.namespace[:200]}")
-    return context.resolve_namespace(request.namespace or named)
+    return context.resolve_namespace_with_topic(request.namespace, request.topic, "topic")
 
 
 def _topic_name(request: pb.GetEffectiveSettingsRequest, namespace: str) -> str:

@@ -152,10 +152,9 @@ def _qualify_topic(
     request: pb.CreateScheduleRequest | pb.ListSchedulesRequest, context: RequestContext
 ) -> None:
     """Fills in the namespace, and makes the topic's name a full one."""
-    named = namespace_of(request.topic) if "/" in request.topic else ""
-    if named and request.namespace not in ("", named):
-        raise bad_request("topic", f"is not in namespace {request.namespace[:200]}")
-    request.namespace = context.resolve_namespace(request.namespace or named)
+    request.namespace = context.resolve_namespace_with_topic(
+        request.namespace, request.topic, "topic"
+    )
     if request.topic and "/" not in request.topic:
         request.topic = f"{request.namespace}/{request.topic}"
 

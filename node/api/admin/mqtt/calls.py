@@ -18,7 +18,7 @@ from node.base.rpc.paging import after_of, page, page_size, token_of
 from node.messaging.mqtt.mappings.service import MappingService, identity
 from node.messaging.mqtt.message import MqttMessage
 from node.messaging.mqtt.retained.service import RetainedMessagePage, RetainedMessages
-from node.store.metadata.topics.model import RETAINED_TOPIC, namespace_of
+from node.store.metadata.topics.model import RETAINED_TOPIC
 from quorumq.v1 import mqtt_pb2 as pb
 
 _RetainedRequest = pb.ListRetainedMessagesRequest | pb.DeleteRetainedMessagesRequest
@@ -141,10 +141,9 @@ def _mapping_rule(request: _MappingRequest, context: RequestContext) -> Iterator
 
 def _qualified(mapping: pb.MqttMapping, context: RequestContext) -> pb.MqttMapping:
     """Fills in the namespace, and makes the topic's name a full one."""
-    named = namespace_of(mapping.topic) if "/" in mapping.topic else ""
-    if named and mapping.namespace not in ("", named):
-        raise bad_request("mapping.topic", f"is not in namespace {mapping.namespace[:200]}")
-    mapping.namespace = context.resolve_namespace(mapping.namespace or named)
+    mapping.namespace = context.resolve_namespace_with_topic(
+        mapping.namespace, mapping.topic, "mapping.topic"
+    )
     if mapping.topic and "/" not in mapping.topic:
         mapping.topic = f"{mapping.namespace}/{mapping.topic}"
     return mapping
