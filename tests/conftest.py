@@ -17,6 +17,7 @@ from node.cli.framework.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
 from node.local_node import PORT_SHARE_VARIABLE
 from quorumq.security_options import VARIABLES
 from quorumq.servers import SERVERS_VARIABLE
+from tests import work_clock
 
 pytest_plugins = ["tests.node_exceptions"]
 
@@ -34,6 +35,8 @@ def pytest_configure() -> None:
     # With the default of 700 allocations, collecting the tests spends much of its time in the
     # garbage collector.
     gc.set_threshold(50_000, 5, 20)
+
+    work_clock.install()
 
     # Container images often disable the bytecode cache. The tests start hundreds of nodes and
     # commands, each of which would then compile the whole project again.

@@ -17,7 +17,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps, mapped
 from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.model import LiveMessage, LiveSubscription, Space, SpaceKind
@@ -30,7 +30,6 @@ SUBSCRIPTION_BYTES_MAX = 64 << 20  # of one user on one node
 # Estimates of a subscription's memory. A pattern takes more than a name, because it is compiled.
 _SUBSCRIPTION_BYTES = 600
 _BYTES_PER_PATTERN_BYTE = 20
-_CHECK_US = 10
 
 
 class ChannelApi:
@@ -41,7 +40,7 @@ class ChannelApi:
     """
 
     def __init__(
-        self, live: LiveFanOut, counts: SubscriptionCounts, admission: Admission, work: PacedWork
+        self, live: LiveFanOut, counts: SubscriptionCounts, admission: Admission, work: WorkBudget
     ) -> None:
         self.announced = live.announced
         self._live = live
@@ -99,14 +98,14 @@ class ChannelApi:
                 raise RequestRefused("BAD_REQUEST", _LONG_NAME)
             return rights.may_subscribe(one.pattern, is_glob=one.has_wildcards)
 
-        verdicts = await self._work.run(mapped(is_allowed, wanted, _CHECK_US))
+        verdicts = await self._work.run(mapped(is_allowed, wanted))
         for subscription, verdict in zip(wanted, verdicts, strict=True):
             if not verdict:  # `require` checks again with a refreshed catalog.
                 is_glob = subscription.has_wildcards
                 await rights.require(
                     Action.CONSUME, subscription.pattern, "RedisSubscribe", is_glob=is_glob
                 )
-        size = sum(await self._work.run(mapped(_memory_of, wanted, 1)))
+        size = sum(await self._work.run(mapped(_memory_of, wanted)))
         if not self._subscribed.fits(rights.context.principal.name, size):
             raise _too_many_subscriptions()
 
@@ -174,7 +173,7 @@ def _visible(
         if rights.has(Action.DESCRIBE, name, is_glob=is_glob):
             found.append(name)
 
-    yield from mapped(add, names, _CHECK_US)
+    yield from mapped(add, names)
     return found
 
 

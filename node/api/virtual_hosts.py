@@ -19,7 +19,7 @@ from node.api.virtual_host_rules import changed_host
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.paging import page
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.objects.access import CatalogObjects, not_known
 from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import POLICY_KINDS, VIRTUAL_HOST_KIND
@@ -28,7 +28,6 @@ from node.store.metadata.topics.model import namespace_of
 from node.v1 import virtual_hosts_pb2 as pb
 from node.v1.virtual_hosts_pb2 import VirtualHost
 
-_ROWS_PER_TURN = 1_000
 _HOSTS_PER_PAGE = 100  # One can have tens of kilobytes of tags.
 
 
@@ -95,7 +94,7 @@ class VirtualHostApi:
         is_fresh = await self._objects.refresh(Deadline.of(context))
         is_visible = self._visibility(context)
         if not wanted.namespace:
-            rows = PacedItems(self._catalog.objects_of(VIRTUAL_HOST_KIND), _ROWS_PER_TURN)
+            rows = paced(self._catalog.objects_of(VIRTUAL_HOST_KIND))
             return [host_of(row) async for row in rows if is_visible(namespace_of(row.name))]
         if is_visible(wanted.namespace):
             if (row := host_row(self._catalog, wanted.namespace)) is not None:
@@ -117,7 +116,7 @@ class VirtualHostApi:
         catalog = self._catalog
         if namespace == DEFAULT_NAMESPACE or catalog.has_topics_in(namespace):
             return True
-        async for one in PacedItems(self._namespaces_of_rows(), _ROWS_PER_TURN):
+        async for one in paced(self._namespaces_of_rows()):
             if one == namespace:
                 return True
         return catalog.count_queues_in(namespace) > 0

@@ -24,7 +24,7 @@ from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.unused import expires_in_ms, reap
@@ -34,7 +34,7 @@ from node.store.metadata.drained_queues import drain_positions
 from node.store.metadata.events.resources import Target
 from node.store.metadata.objects.group_records import active_group, empty_generation
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.read_only import read_only_state
@@ -53,7 +53,6 @@ _POLLS = 4  # per expiry period; each one wakes all partitions
 _RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
 _RETRY_MS = 5_000
 _ASK_TIMEOUT_S = 5.0
-_CHANGED_PER_TURN = 256
 _ROWS_PER_POLL = 200
 _SUBSCRIPTION_PARTITIONS_PER_POLL = 5_000
 
@@ -148,7 +147,7 @@ class IdleSubscriptions:
                 if clocks.rows is not rows:
                     clocks.follow(rows, self._period_ms)
                 self._poll_if_due(clocks)
-            async for group_id in PacedItems(list(self._changed), _CHANGED_PER_TURN):
+            async for group_id in paced(list(self._changed)):
                 self._follow_instance(group_id)
             for clocks in self._instances.values():
                 self._poll_if_due(clocks)
@@ -156,7 +155,7 @@ class IdleSubscriptions:
     async def _expiring_by_topic(self) -> dict[int, list[Subscription]]:
         expiring: dict[int, list[Subscription]] = {}
         subscriptions = list(self._catalog.subscriptions(with_hidden=True))
-        async for row in PacedItems(subscriptions, MATCHED_PER_TURN):
+        async for row in paced(subscriptions):
             if self._period_ms(row):
                 expiring.setdefault(row.topic, []).append(row)
         return expiring

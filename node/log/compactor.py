@@ -17,6 +17,7 @@ from cluster.api import Group, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.background.timing import every
 from node.base.records.ingest import BatchRefused
+from node.base.work.pace import paced
 from node.partition.commands import Compact, EndCompaction, RecordsCompacted
 from node.partition.machine import PartitionMachine
 from node.store.metadata.catalog import TopicCatalog
@@ -28,7 +29,6 @@ from node.store.replica.store import PartitionStore
 
 logger = logging.getLogger(__name__)
 
-_PARTITIONS_PER_YIELD = 32
 _PROPOSAL_S = 10.0
 
 _QueueStates = tuple[tuple[int, ...], ...]
@@ -64,7 +64,7 @@ class KeyCompactor:
         self._queues_seen = {
             local.group_id: seen[local.group_id] for local in led if local.group_id in seen
         }
-        for number, local in enumerate(led, 1):
+        async for local in paced(led):
             try:
                 await self._compact_if_due(local)
             except (CorruptEntry, CorruptRow) as error:
@@ -74,8 +74,6 @@ class KeyCompactor:
                 logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
             except _PassAbandoned as reason:
                 logger.info("group %d: compaction stopped: %s", local.group_id, reason)
-            if number % _PARTITIONS_PER_YIELD == 0:
-                await asyncio.sleep(0)
 
     def _is_compacted(self, topic: int) -> bool:
         settings = settings_of_number(self.catalog, topic)

@@ -21,6 +21,7 @@ from math import ceil, inf
 
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptRow
+from node.base.work.pace import paced
 from node.log.queue_opening import due_opening, due_shared_expiries
 from node.partition.commands import Command, MirroredStamp, Promote
 from node.partition.mirrors.table import Role
@@ -43,7 +44,6 @@ from node.store.replica.local import LocalReplica, LocalReplicas
 
 logger = logging.getLogger(__name__)
 
-_PARTITIONS_PER_YIELD = 32
 # A round pauses between slices, because the trims of hundreds of queues at once would delay their
 # messages. The pauses add up to at most half of the interval.
 _SLICES_MAX = 50
@@ -106,7 +106,7 @@ class LeaderMaintenance:
         slice_size = max(_SLICE_PARTITIONS_MIN, ceil(len(led) / _SLICES_MAX))
         pause_s = self._interval_s / 2 / _SLICES_MAX
         checked = 0
-        for number, local in enumerate(led, 1):
+        async for local in paced(led):
             is_due = local.group.is_leader and not self._is_quiet(local, now)
             if is_due and not self.catalog.is_passive(local.topic):
                 self.check(local, may_skip_trim=self._count_round(local))
@@ -115,8 +115,6 @@ class LeaderMaintenance:
                 checked += 1
                 if checked % slice_size == 0:
                     await asyncio.sleep(pause_s)
-            if number % _PARTITIONS_PER_YIELD == 0:
-                await asyncio.sleep(0)
         return checked // slice_size * pause_s
 
     def _count_round(self, local: LocalReplica) -> bool:

@@ -5,13 +5,13 @@ Each confirms the leadership first, so its answer includes everything acknowledg
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from functools import partial
 
 from cluster.api import Cluster, Group
 from node.base.records.batches import cut
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.log.read.held_back import await_transactions, removal_blocked
 from node.log.read.offsets import out_of_range
 from node.log.redis_streams.index import shown_id
@@ -27,7 +27,6 @@ from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2
 
 _EVER_MS = 2**63  # It follows every log time, so all producers count as idle by then.
-_BUCKETS_AT_ONCE = 16
 
 
 class PartitionViews:
@@ -178,8 +177,7 @@ class PartitionViews:
                 for candidate_id in producers.idle_in(bucket, _EVER_MS)
                 if candidate_id > after_id
             ]
-            if bucket % _BUCKETS_AT_ONCE == 0:
-                await asyncio.sleep(0)  # there may be 100,000
+            await pause_if_due()
         # The next transaction can open before the last has ended here, so the oldest must win.
         transactions = reversed(local.store.machine.transactions.open.values())
         oldest_transactions = {opened.ref.producer_id: opened for opened in transactions}

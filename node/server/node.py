@@ -60,7 +60,7 @@ from node.base.rpc.errors import status_of
 from node.base.rpc.peer_channel import PeerChannel, PeerServices
 from node.base.system_calls import resident_bytes
 from node.base.tls.exposure import certificate_warnings, exposure_warnings
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.log.produce.service import ProduceLimits
 from node.partition.commands import NewerMachineVersion
 from node.protocols.connection.budget import NodeInput
@@ -197,7 +197,7 @@ class Node:
             DESCRIPTORS_PER_CONNECTION if self._tls or ProxyPolicy.of(config, "grpc") else 1,
             taken=self._listeners.connections_max,
         )
-        self._turns = InputTurns(time.perf_counter)
+        self._turns = InputTurns()
         self._input = NodeInput(config.process_memory_limit)
         self._cluster_id = ""  # as clients see it
         self._metrics: MonitoringPort | None = None

@@ -21,7 +21,6 @@ from node.api.context import RequestContext
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.work.budget import WorkBudget
-from node.base.work.runners import PacedWork
 from node.base.work.steps import completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
@@ -166,7 +165,7 @@ def check_connection(data: bytes) -> bool:
         node = ServerParts(
             config=_CONFIG,
             version="",
-            api=cast("Any", SimpleNamespace(callers=callers, work=PacedWork(WorkBudget()))),
+            api=cast("Any", SimpleNamespace(callers=callers, work=WorkBudget())),
             counters=NodeCounters(),
             registry=ConnectionRegistry(),
             cluster_id=str,

@@ -24,7 +24,6 @@ from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
-from node.base.work.runners import PacedWork
 from node.log.produce.flow_control import PublishWindow
 from node.messaging.live.counts import SubscriptionCounts
 from node.messaging.live.service import LiveFanOut
@@ -122,7 +121,7 @@ async def _anyone(operation: str, context: RequestContext) -> Ticket:
     return Ticket(operation, context)
 
 
-def _channels(work: PacedWork, tasks: TaskGroup) -> ChannelApi:
+def _channels(work: WorkBudget, tasks: TaskGroup) -> ChannelApi:
     """Returns the real channels of a node that is alone, and has no authentication."""
 
     async def authorize(*_: object) -> None:
@@ -156,7 +155,7 @@ def check_connection(data: bytes) -> bool:
             stream_entries=streams,
             stream_groups=streams,
             wall_ms=int,
-            work=(work := PacedWork(WorkBudget())),
+            work=(work := WorkBudget()),
             channels=_channels(work, TaskGroup("live")),
         )
         node = ServerParts(

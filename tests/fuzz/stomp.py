@@ -18,7 +18,6 @@ from node.api.context import RequestContext
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters
 from node.base.work.budget import WorkBudget
-from node.base.work.runners import PacedWork
 from node.protocols.activemq.destinations.feeds import Receiver, SubscribeOptions
 from node.protocols.activemq.destinations.message import Message
 from node.protocols.activemq.stomp.frames import FatalError, Frame, Version, encode_frame
@@ -132,7 +131,7 @@ def check_connection(data: bytes) -> bool:
     async def run(_random: Random) -> bool:
         failures = list[BaseException]()
         callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
-        api = SimpleNamespace(callers=callers, destinations=None, work=PacedWork(WorkBudget()))
+        api = SimpleNamespace(callers=callers, destinations=None, work=WorkBudget())
         api.time = ClusterTime(SimClock(), grace_ms=0)
         node = ServerParts(
             config=_CONFIG,

@@ -20,7 +20,11 @@ from contextvars import Context, copy_context
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
+from tests import work_clock
+
 T = TypeVar("T")
+
+work_clock.install()  # also for the simulations that run without pytest
 
 _DAY_S = 86_400.0
 _NEVER_S = 100 * 365 * _DAY_S

@@ -1,7 +1,6 @@
 """Checks that renaming a topic (Redis's RENAME) gives nobody access that the old name withholds.
 
-The checks are generators that yield their estimated cost in microseconds, so that the caller can
-pace them.
+The checks are generators, so that the caller can pause between their steps.
 """
 
 from __future__ import annotations
@@ -18,8 +17,6 @@ from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.security.model import is_user_principal
 from node.store.metadata.topics.model import Topic
 
-_RULE_US = 5
-_PERMISSION_US = 30
 # `create` is left out, because it concerns a name and not the records stored under it.
 _ON_RECORDS = (Action.CONSUME, Action.PRODUCE, Action.DESCRIBE, Action.DELETE, Action.ALTER)
 
@@ -42,7 +39,7 @@ def _check_subscriptions(
     subscriptions too, which the caller could not achieve by copying the records."""
     targets = TargetFinder(admission.catalog)
     for row in admission.catalog.subscriptions_of(topic.number):
-        yield 3 * _PERMISSION_US
+        yield
         old = Permission(Action.ADMIN, topic.name, row.name)
         new = Permission(Action.ADMIN, new_name, row.name)
         if context.has(old) != context.has(new):
@@ -56,10 +53,10 @@ def _check_denies(admission: Admission, name: str, old_name: str, new_name: str)
     authorizer = admission.authorizer
     principal = Principal(name, AuthMethod.TOKEN)
     rules = [row.rule for row in admission.catalog.acls_of(name)]
-    yield _RULE_US * len(rules)
+    yield
     subscriptions = {rule.subscription for rule in rules if rule.is_deny and rule.subscription}
     for old in _permissions(old_name, sorted(subscriptions)):
-        yield _PERMISSION_US
+        yield
         new = replace(old, topic=new_name)
         is_lifted = authorizer.denies(principal, old) and not authorizer.denies(principal, new)
         # A principal that is not a user can have rights through entries that do not name it.

@@ -26,7 +26,7 @@ from node.base.records import ingest
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.tiering.service import CHECK_OWNERSHIP, REPORT, TAKE_OWNERSHIP
 from node.store.metadata.catalog_access import CatalogAccess, shown
 from node.store.metadata.objects.endpoints import endpoints_of
@@ -45,7 +45,6 @@ _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
 _ELECTION_S = 1.0
 _FRAGILE_NAMES_MAX = 10
-_GROUPS_PER_TURN = 1_000
 
 logger = logging.getLogger(__name__)
 
@@ -191,7 +190,7 @@ class AdminCluster:
         under_replicated = 0
         out_of_sync = set[int]()
         salvaged = 0
-        async for group in PacedItems(self.cluster.groups(), _GROUPS_PER_TURN):
+        async for group in paced(self.cluster.groups()):
             if group.is_salvaged:
                 salvaged += 1
             row = catalog.group(group.group_id) if group.is_leader else None
@@ -235,7 +234,7 @@ class AdminCluster:
         leaders = Counter[int]()
         leaderless = 0
         under_replicated = sum(reported.values())
-        async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
+        async for group in paced(catalog.groups()):
             topic = catalog.topic(group.owner)
             if topic is None:
                 continue  # the controller's, or deleted meanwhile

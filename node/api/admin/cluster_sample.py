@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 
 from node.base.filters.destination_patterns import DURABLE_PREFIX, VIRTUAL_PREFIX
-from node.base.work.runners import BACKGROUND_PAUSE_S, PacedItems, WorkPace
+from node.base.work.pace import BACKGROUND_PAUSE_S, paced, pause_if_due
 from node.delivery.dead_letters.targets import TargetFinder, lacks_target
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.store.metadata.catalog import TopicCatalog
@@ -35,8 +35,6 @@ from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, readable_start
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
-ITEMS_PER_TURN = 200
-_ITEM_US = 20
 _SHARED_COST = 4  # the extra cost of a shared topic, whose rows may have to be read from disk
 
 _TOPIC_SUMS = (
@@ -88,7 +86,6 @@ async def merge_samples(
             shares.setdefault(share.number, []).append(share)
         await asyncio.sleep(0)
     merged = ClusterSample()
-    pace = WorkPace()
     dead_letters = _DeadLetterTargets(router.catalog)
     topics = await surveyed_topics(router.catalog) if only is None else only
     other_numbers = sorted(shares.keys() - {topic.number for topic in topics})
@@ -100,13 +97,12 @@ async def merge_samples(
         rows = router.catalog.consuming_subscriptions(topic.number)
         extra_cost = _SHARED_COST if topic.is_shared else 0
         merged.cost += (1 + topic.partitions) * (1 + len(rows)) + extra_cost
-        await pace.spend(_ITEM_US * (1 + extra_cost))
         for row in rows:
             figures = _subscription(router.catalog, topic, row, by_subscription.get(row.number, []))
             merged.subscriptions.append(figures)
             await dead_letters.add_source(row, figures)
-            await pace.spend(_ITEM_US)
-        await pace.count_item(len(topics) + len(other_numbers))
+            await pause_if_due(BACKGROUND_PAUSE_S)
+        await pause_if_due(BACKGROUND_PAUSE_S)
     await _mark_dead_letter_targets(merged, dead_letters)
     # A sort cannot yield to the event loop, so each gets a turn of its own.
     await asyncio.sleep(0)
@@ -136,7 +132,7 @@ async def _mark_dead_letter_targets(
     await asyncio.sleep(0)
     targets = {topic.name for topic in sample.topics if topic.is_dead_letter_topic}
     if targets:
-        async for subscription in PacedItems(sample.subscriptions, 10 * ITEMS_PER_TURN):
+        async for subscription in paced(sample.subscriptions):
             subscription.is_dead_letter_queue = subscription.topic in targets
 
 
@@ -155,18 +151,18 @@ async def add_rates(sample: ClusterSample, previous: ClusterSample, seconds: flo
     """Sets the rates of each topic and subscription that is complete in both samples."""
     before = {
         one.name: one.appended_records
-        async for one in PacedItems(previous.topics, ITEMS_PER_TURN)
+        async for one in paced(previous.topics)
         if one.reported_partitions == one.partitions
     }
-    async for one in PacedItems(sample.topics, ITEMS_PER_TURN):
+    async for one in paced(sample.topics):
         if one.name in before and one.reported_partitions == one.partitions:
             one.appended_per_s = max(0, one.appended_records - before[one.name]) / seconds
     earlier = {
         (old.topic, old.name): old
-        async for old in PacedItems(previous.subscriptions, ITEMS_PER_TURN)
+        async for old in paced(previous.subscriptions)
         if not old.is_partial
     }
-    async for new in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
+    async for new in paced(sample.subscriptions):
         old = earlier.get((new.topic, new.name))
         if old is not None and not new.is_partial:
             new.received_per_s = max(0, new.received_records - old.received_records) / seconds
@@ -179,7 +175,7 @@ async def totals_of(
 ) -> pb.StatisticsTotals:
     """Adds up the given entries."""
     totals = pb.StatisticsTotals(topics=len(topics), subscriptions=len(subscriptions))
-    async for topic in PacedItems(topics, ITEMS_PER_TURN):
+    async for topic in paced(topics):
         totals.partitions += topic.partitions
         totals.unreported_partitions += topic.partitions - topic.reported_partitions
         totals.leaderless_partitions += topic.leaderless_partitions
@@ -188,7 +184,7 @@ async def totals_of(
         totals.remote_bytes += topic.remote_bytes
         if topic.is_dead_letter_topic:
             totals.dead_letter_records += topic.dead_letter_records
-    async for subscription in PacedItems(subscriptions, ITEMS_PER_TURN):
+    async for subscription in paced(subscriptions):
         totals.backlog_records += subscription.backlog_records
         totals.leased_records += subscription.leased_records
         totals.failing_records += subscription.failing_records
@@ -305,7 +301,6 @@ class _DeadLetterTargets:
     def __init__(self, catalog: TopicCatalog) -> None:
         self._catalog = catalog
         self._finder = TargetFinder(catalog)
-        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._named: set[str] = set()  # targets that a queue names without an exchange
         self._delay_queues: set[str] = set()
         # The dead letters ever sent toward each target: after a failure, and after a delay.
@@ -329,7 +324,7 @@ class _DeadLetterTargets:
             self._delayed[name] += delayed
             if failed or not is_delaying:
                 self._failed[name] += failed  # Even adding 0 marks it as a dead-letter target.
-        await self._pace.spend(len(targets))
+        await pause_if_due(BACKGROUND_PAUSE_S)
 
     def classify(self, topic: pb.TopicStatistics) -> None:
         """Sets the topic's flags, and reduces `dead_letter_records` from its unsettled records."""

@@ -18,7 +18,7 @@ from node.base.rpc import paging
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.kafka_groups.model import GroupState, GroupType
 from node.delivery.subscriptions.service import AdminSubscriptions
@@ -28,8 +28,6 @@ from node.store.metadata.topics.model import SubscriptionKind
 from node.store.metadata.topics.names import escape, unescape
 from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
 from quorumq.v1 import admin_pb2 as pb
-
-_GROUPS_PER_TURN = 100
 
 
 @dataclass(eq=False, repr=False)
@@ -51,7 +49,7 @@ class AdminConsumerGroups:
         later_keys = keys[bisect_right(keys, after or "") :]
         search_text = request.name_contains.lower()
         response = pb.ListConsumerGroupsResponse()
-        async for key in PacedItems(later_keys, _GROUPS_PER_TURN):
+        async for key in paced(later_keys):
             info = self._matching(key, search_text, call)
             if info is None:
                 continue
@@ -81,7 +79,7 @@ class AdminConsumerGroups:
     ) -> None:
         keys = [group.subscription for group in response.groups]
         records = await self.groups.records(keys, Deadline.of(call))
-        async for group in PacedItems(response.groups, _GROUPS_PER_TURN):
+        async for group in paced(response.groups):
             if visible := self._visible(group.subscription, call, records.get(group.subscription)):
                 _, info = visible
                 group.CopyFrom(info)

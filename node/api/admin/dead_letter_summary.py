@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from node.api.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_page
+from node.api.admin.scans import BATCH_COST_BYTES, STEP_S, scan_page
 from node.base.records.batches import records_of
 from node.base.rpc.call import Call, Deadline
+from node.base.work.pace import pause_if_due
 from node.delivery.dead_letters.letters import Letter, may_be_letter
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer
@@ -159,8 +160,7 @@ async def _scan(
                 tally.add_record(local.partition, offset, letter)
                 if letter is not None and request.lists_letters:
                     tally.response.letters.append(_listed(local.partition, offset, letter))
-            if scanned_records % RECORDS_PER_TURN == 0:
-                await asyncio.sleep(0)
+            await pause_if_due()
         position = end
         is_page_full = scanned_records >= request.records_max or scanned_bytes >= request.bytes_max
         if is_page_full or not deadline.left_s():

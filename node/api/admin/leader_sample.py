@@ -17,11 +17,10 @@ from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems, WorkPace
+from node.base.work.pace import BACKGROUND_PAUSE_S, in_turns, paced, pause_if_due
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.kafka_groups.locator import local_readers
 from node.delivery.subscriptions.readings import (
-    READ_US,
     READING_S,
     InstanceReader,
     PartitionReading,
@@ -40,10 +39,7 @@ from quorumq.v1 import admin_pb2 as pb
 
 # Topics beyond the limit report no subscriptions.
 SUBSCRIPTION_PARTITIONS_MAX = 50_000
-_SUM_US = 5  # the estimated work of adding up one subscription, for WorkPace
 _FETCHING_S = 0.5  # A sample waits this long for the remote store in all.
-
-_GROUPS_PER_TURN = 50
 
 
 class LeaderSampler:
@@ -54,7 +50,6 @@ class LeaderSampler:
         self._router = instances.router
         self._instances = instances
         self._examined = 0  # sampled so far; see SUBSCRIPTION_PARTITIONS_MAX
-        self._pace = WorkPace()
         self._fetch_deadline: Deadline | None = None  # It starts with the first remote fetch.
 
     async def take(self) -> own.LeaderSample:
@@ -66,14 +61,14 @@ class LeaderSampler:
         parked_deadline = Deadline(READING_S)
         await _add_group_members(self._router, sample, topics)
         for topic in topics:
-            await self._pace.spend(READ_US)
+            await pause_if_due(BACKGROUND_PAUSE_S)
             leaders = [local for local in map(led_here, topic.group_ids) if local]
             if leaders:
                 await self._add_loaded(sample.topics.add(number=topic.number), topic, leaders)
-                await self._pace.count_item(len(topics))
+                await pause_if_due(BACKGROUND_PAUSE_S)
             elif topic.is_shared and not topic.is_hidden:
                 host = self._router.instances.host(topic.group_ids[0])
-                reading = await self._instances.read_parked(topic, parked_deadline, self._pace)
+                reading = await self._instances.read_parked(topic, parked_deadline)
                 if host is not None and reading is not None:
                     await self._add(sample.topics.add(number=topic.number), topic, host, reading)
         return sample
@@ -94,7 +89,7 @@ class LeaderSampler:
                 steps = read_partition(
                     self._router.catalog, topic, local, subscriptions, scans=True
                 )
-                await self._add(share, topic, local, await self._pace.run(steps))
+                await self._add(share, topic, local, await in_turns(steps, BACKGROUND_PAUSE_S))
 
     async def _fetch_starts(self, local: LocalReplica) -> None:
         """Fetches the offloaded rows that show where the queues began. Without them, none of the
@@ -104,7 +99,7 @@ class LeaderSampler:
             # The constructor of PendingLetters reads those rows. Its result is not needed.
             reading = Fetcher().read(PendingLetters, self._router.catalog, local)
             await wait_at_most(self._fetch_deadline.left_s(), reading)
-        await self._pace.spend(READ_US)
+        await pause_if_due(BACKGROUND_PAUSE_S)
 
     async def _add(
         self, share: own.TopicShare, topic: Topic, local: LocalReplica, reading: PartitionReading
@@ -130,7 +125,7 @@ class LeaderSampler:
         for part, subscription in zip(share.subscriptions, reading.subscriptions, strict=True):
             part.owners.extend(subscription.owners)  # The merge counts each owner once.
             _add_subscription(part.sums, subscription, now_ms)
-        await self._pace.spend(_SUM_US * len(reading.subscriptions))
+        await pause_if_due(BACKGROUND_PAUSE_S)
 
 
 def _add_subscription(
@@ -179,7 +174,7 @@ async def _add_group_members(
     topic_numbers = {topic.name: topic.number for topic in topics}
     shares: dict[str, own.TopicShare] = {}  # by topic name
     for local in filter(None, map(router.led_here, internal.group_ids)):
-        async for group_key, members_by_topic in PacedItems(local_readers(local), _GROUPS_PER_TURN):
+        async for group_key, members_by_topic in paced(local_readers(local)):
             for name, members in members_by_topic.items():
                 if name not in topic_numbers:
                     continue

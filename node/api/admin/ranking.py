@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample
+from node.api.admin.cluster_sample import ClusterSample
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc.call import Call
 from node.base.rpc.errors import bad_request
 from node.base.rpc.paging import PAGE_SIZE_MAX, page_size
-from node.base.work.runners import PacedItems
-from node.store.metadata.listing import ROWS_PER_TURN
+from node.base.work.pace import paced
 from node.store.metadata.topics.model import STREAM_PLACEHOLDER
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import queues_pb2
@@ -62,7 +61,7 @@ class Ranking:
         by_name = sorted({*scores, *listed})
         by_score = sorted(by_name, key=lambda one: scores.get(one, ()), reverse=True)
         found: list[T] = []
-        async for one in PacedItems(by_score, ROWS_PER_TURN):
+        async for one in paced(by_score):
             found += select(one)
             if len(found) >= size:
                 break
@@ -74,23 +73,19 @@ async def _scores(
 ) -> dict[Ranked, tuple[float, ...]]:
     """Returns a sort key for each visible entry. A topic's backlog is the largest among its
     subscriptions."""
-    topics = {
-        one.name: one
-        async for one in PacedItems(sample.topics, ITEMS_PER_TURN)
-        if call.may_list(one.name, "")
-    }
+    topics = {one.name: one async for one in paced(sample.topics) if call.may_list(one.name, "")}
     of_topics = isinstance(request, pb.ListTopicsRequest)
     backlogs = {Ranked(name): 0 for name in topics} if of_topics else {}
     if isinstance(request, queues_pb2.ListQueuesRequest):  # Any topic may be a stream queue.
         backlogs = {Ranked(name, STREAM_PLACEHOLDER): 0 for name in topics}
-    async for one in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
+    async for one in paced(sample.subscriptions):
         if call.may_list(one.topic, one.name):
             key = Ranked(one.topic, "" if of_topics else one.name)
             backlogs[key] = max(backlogs.get(key, 0), one.backlog_records)
     hidden = pb.TopicStatistics()  # zeros, for a topic that the caller may not describe
     return {
         key: _score(request.order, topics.get(key.topic, hidden), backlog)
-        async for key, backlog in PacedItems(list(backlogs.items()), ITEMS_PER_TURN)
+        async for key, backlog in paced(list(backlogs.items()))
     }
 
 

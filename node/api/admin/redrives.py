@@ -24,7 +24,7 @@ from node.api.admin.scans import OFFSET_MAX
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments, is_move
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.subscriptions.views import SubscriptionViews
@@ -39,7 +39,6 @@ from quorumq.v1 import admin_pb2 as pb
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
 _KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
 _COUNT_TIMEOUT_S = 2.0
-_TOPICS_PER_TURN = 50
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_TIMEOUT_S = 5.0
 
@@ -180,7 +179,7 @@ async def sources_of(
         return any(dead_letter_topic in finder.targets_of(row) for row in rows)
 
     if is_surveyed(catalog):  # The cluster has few enough topics to visit them all.
-        topics = PacedItems(await surveyed_topics(catalog), _TOPICS_PER_TURN)
+        topics = paced(await surveyed_topics(catalog))
         names = [topic.name async for topic in topics if is_source(topic)]
         if sum(map(_stored_bytes, names)) <= SOURCES_BYTES_MAX:
             return names
@@ -191,7 +190,7 @@ async def sources_of(
     within = Deadline(min(_SEARCH_TIMEOUT_S, Deadline.of(call).left_s() / 4))
     while True:
         page = await summaries.summarize(request, call)
-        async for name in PacedItems([one.source_topic for one in page.groups], _TOPICS_PER_TURN):
+        async for name in paced([one.source_topic for one in page.groups]):
             is_new = name not in sources and is_source(catalog.topic_by_name(name))
             if is_new:
                 bytes_left -= _stored_bytes(name)

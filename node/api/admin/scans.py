@@ -22,7 +22,6 @@ PARTITIONS_PER_PAGE = 64
 STEP_S = 1.0
 # Reading a batch costs about as much as this many bytes, however small it is.
 BATCH_COST_BYTES = 2_048
-RECORDS_PER_TURN = 500
 OFFSET_MAX = 2**53 - 1
 
 _PAGE_TIMEOUT_S = 2.0

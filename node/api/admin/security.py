@@ -30,7 +30,7 @@ from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
 from node.api.auth.service import SecurityAdmin
 from node.api.context import RequestContext
 from node.base.rpc.errors import ignoring
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.security.model import (
     CONSUMER_GROUP_PREFIX,
     DEFAULT_PRINCIPAL,
@@ -59,7 +59,6 @@ __all__ = [
 
 Q = TypeVar("Q")
 
-_USERS_PER_TURN = 200
 _ADMINISTRATOR = Permission(Action.ADMIN)
 _MANAGING = (Action.ADMIN, Action.ALTER)  # On the cluster, these allow changing ACLs.
 _MANAGE_QUOTAS = admin_or(Action.ALTER_CONFIGS)
@@ -144,7 +143,7 @@ class SecurityApi:
         chosen = filter(None, map(users.get, [name] if name else sorted(users)))
         return {
             user.name: {note.key: note.values for note in user.notes}
-            async for user in PacedItems(chosen, _USERS_PER_TURN)
+            async for user in paced(chosen)
         }
 
     async def set_user_note(

@@ -17,7 +17,6 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, PeerError, PeerMethod, peer_method
 from cluster.tasks import TaskGroup
 from node.api.admin.cluster_sample import (
-    ITEMS_PER_TURN,
     ClusterSample,
     add_rates,
     merge_samples,
@@ -30,7 +29,7 @@ from node.base.counters import Histogram, NodeCounters
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.subscriptions.readings import InstanceReader
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.survey import is_surveyed
@@ -58,7 +57,6 @@ _RENEWAL_WAIT_S = 0.5
 _RANKED_AGE_S_MAX = 5.0
 _RANKING_SAMPLES_MAX = 4
 _RATE_SPAN_S_MAX = 2 * SAMPLE_S_MAX
-_QUEUES_PER_TURN = 1_000
 _COUNTERS = peer_method("statistics.counters", Empty, pb.NodeStatistics)
 _SAMPLE = peer_method("statistics.sample", Empty, own.LeaderSample)
 _SAMPLE_OF = peer_method("statistics.sample_of", own.SampledTopics, own.LeaderSample)
@@ -210,7 +208,7 @@ class AdminStatistics:
         """Samples those of the named topics that the common sample lacks."""
         omitted = sorted(filter(call.may_list, names - {one.name for one in sample.topics}))
         find = self.router.catalog.topic_by_name
-        found = [find(name) async for name in PacedItems(omitted, ITEMS_PER_TURN)]
+        found = [find(name) async for name in paced(omitted)]
         topics = [topic for topic in found if topic is not None]
         if not topics:
             return ClusterSample()
@@ -259,10 +257,8 @@ class AdminStatistics:
         counters = self.counters
         changes = counters.partition_changes
         if changes != self._counted_changes:
-            for number, local in enumerate(self.router.consumed(), start=1):
+            async for local in paced(self.router.consumed()):
                 local.store.count_deliveries()
-                if number % _QUEUES_PER_TURN == 0:
-                    await asyncio.sleep(0)
             self._counted_changes = changes
         return pb.NodeStatistics(
             node_id=self.cluster.node_id,
@@ -349,7 +345,7 @@ class AdminStatistics:
 
 
 async def _kept(items: Sequence[T], is_kept: Callable[[T], bool]) -> list[T]:
-    return [item async for item in PacedItems(items, ITEMS_PER_TURN) if is_kept(item)]
+    return [item async for item in paced(items) if is_kept(item)]
 
 
 def _histogram(histogram: Histogram) -> pb.LatencyHistogram:

@@ -14,7 +14,7 @@ from cluster.api import Cluster, TransferKind, TransferProgress
 from cluster.controller.model import CatalogGroup, OperationKind
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
@@ -26,7 +26,6 @@ from quorumq.v1 import admin_pb2 as pb
 TRANSFER_BYTES_PER_S_MIN = 64 << 10
 TRANSFERS_SHOWN_MAX = 20
 _BYTES_PER_S_MAX = 1 << 50
-_GROUPS_AT_ONCE = 1_000
 _REMAINING_MS_MAX = 1 << 53  # A JSON number is exact up to here.
 _KINDS = {
     TransferKind.CATCH_UP: pb.TRANSFER_KIND_CATCH_UP,
@@ -123,7 +122,7 @@ class AdminTransfers:
         move_probability = moves_not_begun / max(1, catalog.partition_count)
         expected_moves = 0.0
         expected_bytes = 0.0
-        async for group in PacedItems(self._cluster.groups(), _GROUPS_AT_ONCE):
+        async for group in paced(self._cluster.groups()):
             row = catalog.group(group.group_id) if group.is_leader else None
             if row is not None and (topic := catalog.topic(row.owner)) is not None:
                 missing_replicas = topic.replication_factor - self._staying(row)

@@ -42,11 +42,8 @@ from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE, NAME_BYTES_MAX, unescape
 from node.v1.transient_pb2 import TransientQueueDefinition
 
-_TURN_US = 10_000  # how long one turn may occupy the event loop
-# The estimated costs that the steps yield.
-_MATCH_US = 10
-_VISIT_US = 60
-_LISTING_US = 500
+_STEPS_PER_TURN = 250  # A count, so that an ordinary change always takes only one turn.
+_ENDED = object()
 _NAMES_PER_LISTING = 256
 _POLICY_FIELDS = (*DEAD_LETTER_FIELDS, "alternate_exchange")
 # The names of two scans. Every other scan is named by its deny pattern.
@@ -201,42 +198,40 @@ class ForwardIndex:
             self.take_turn()
 
     def take_turn(self) -> None:
-        """Advances the updates and scans for about _TURN_US.
+        """Advances the updates and scans by a few steps.
 
         Raises CorruptRow, after which the catalog gets a new index.
         """
         try:
             self._follow_policies()
-            spent_us = 0
-            while spent_us < _TURN_US and self.has_work:
-                spent_us += self._step_of_update() + self._step_of_scan()
+            for _ in range(_STEPS_PER_TURN):
+                if not self.has_work:
+                    break
+                self._step_of_update()
+                self._step_of_scan()
         except Exception:
             self._catalog.route_index = None  # A scan cannot continue after an error.
             raise
 
-    def _step_of_update(self) -> int:
+    def _step_of_update(self) -> None:
         if self._update is None and self._changed:
             oldest, _ = self._changed.popitem(last=False)
             self._update = self._follow_change(oldest)
-        if self._update is None:
-            return 0
-        if (cost_us := next(self._update, None)) is None:
+        if self._update is not None and next(self._update, _ENDED) is _ENDED:
             self._update = None
-        return cost_us or _MATCH_US
 
-    def _step_of_scan(self) -> int:
+    def _step_of_scan(self) -> None:
         """Scans alternate, so that a long one does not hold up the other principals."""
         if not self._scans:
-            return 0
+            return
         name, scan = next(iter(self._scans.items()))
         self._scans.move_to_end(name)
-        if (cost_us := next(scan, None)) is None:
+        if next(scan, _ENDED) is _ENDED:
             del self._scans[name]
             self._first_scans.discard(name)
             self.changes += 1
             if not self._scans:
                 self._new_targets.clear()
-        return cost_us or _MATCH_US
 
     def _start(self, name: str, scan: Steps[None], *, is_first: bool = False) -> None:
         self._scans[name] = scan
@@ -281,7 +276,7 @@ class ForwardIndex:
     def _scan_entries(self) -> Steps[None]:
         for row in list(self._catalog.acls.values()):
             self._add_entry(row, is_first=True)
-            yield _MATCH_US
+            yield
 
     def _scan_memory(self) -> Steps[None]:
         """Visits the covered endpoints that no scan of a pattern lists from the shared queues."""
@@ -297,7 +292,7 @@ class ForwardIndex:
         for endpoint in self._endpoints_in_memory():
             if self._is_covered(endpoint):
                 yield from self._follow(endpoint, seen)
-            yield _MATCH_US
+            yield
         yield from self._scan_inheriting(seen)
 
     def _scan_inheriting(self, seen: set[Endpoint]) -> Steps[None]:
@@ -308,7 +303,7 @@ class ForwardIndex:
                 topic = self._catalog.topic(number)
                 if topic is not None and topic_endpoint(topic.name) not in seen:
                     yield from self._follow(topic_endpoint(topic.name), seen)
-                yield _VISIT_US
+                yield
             after = numbers[-1]
 
     def _endpoints_in_memory(self) -> Iterator[Endpoint]:
@@ -334,9 +329,9 @@ class ForwardIndex:
                 for endpoint in map(topic_endpoint, names):
                     if self._is_covered(endpoint):
                         yield from self._follow(endpoint, seen)
-                    yield _VISIT_US
+                    yield
                 after = names[-1]
-            yield _LISTING_US
+            yield
 
     def _shared_names(self, prefix: str, after: str) -> list[str]:
         return list(islice(self._catalog.shared.queue_keys(prefix, after), _NAMES_PER_LISTING))
@@ -385,8 +380,8 @@ class ForwardIndex:
                 if following not in seen:
                     seen.add(following)
                     pending.append(following)
-                yield _MATCH_US
-            yield _VISIT_US
+                yield
+            yield
 
     def _visit(self, endpoint: Endpoint) -> Steps[Iterable[Endpoint]]:
         """Renews the forwards of an endpoint, and returns where its messages can go next."""
@@ -411,7 +406,7 @@ class ForwardIndex:
             rows = self._queues(endpoint)
             for row in rows:
                 forwards += self._dead_letters(endpoint, row)
-                yield _VISIT_US
+                yield
             if rows != self._queues(endpoint):  # This result may replace a newer one.
                 self._changed[endpoint] = None
         self._store(endpoint, tuple(forwards))

@@ -9,7 +9,7 @@ from cluster.interfaces import StorageError
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import namespace_of
 from node.store.replica.shared_store import SharedStore
@@ -18,7 +18,6 @@ from node.v1.security_pb2 import NamespaceShares
 
 MEASURE_EVERY_S = 2.0
 _SHARES = peer_method("quota.namespace_shares", Empty, NamespaceShares)
-_REPLICA_US = 40
 
 
 class NamespaceUsage:
@@ -75,13 +74,12 @@ class NamespaceUsage:
 
     async def _measure(self) -> NamespaceShares:
         shares = NamespaceShares()
-        pace = WorkPace()
-        await log_instance_sizes(self._router, pace)
+        await log_instance_sizes(self._router)
         for quota in self._catalog.storage_quotas():
             pool = self._catalog.shared_groups()
             for topic in (*self._catalog.topics_in(quota.namespace), *filter(None, [pool])):
                 for group_id in topic.group_ids:
-                    await pace.spend(_REPLICA_US)
+                    await pause_if_due()
                     share = self._share_of(group_id, quota.namespace)
                     shares.stored_bytes[quota.namespace] += share
         return shares

@@ -40,8 +40,6 @@ from node.store.metadata.topics import model
 from node.v1.mqtt_topics_pb2 import MappedFilter
 
 _RESULTS_MAX = 10_000
-_STEP_US = 30
-_BINDING_US = 3
 
 
 class _Inbound(NamedTuple):
@@ -109,11 +107,9 @@ class RoutedDenies:
         before."""
         self._drop_stale_results()
         found = set[str]()
-        cost_us = 0
         for step, sources in self._upstream(rules, [_Step(endpoint)]):
             found.update(sources, rules.sources_of(_reading(step)))
-            cost_us += _STEP_US
-        yield cost_us
+        yield
         return found
 
     def inherited_sources(self, rules: DenyRules, endpoint: Endpoint) -> Steps[set[str]]:
@@ -133,7 +129,7 @@ class RoutedDenies:
             ):
                 if not (key and self._is_keyed(binding)) or _may_match(binding, key):
                     found.append(Arrival(destination_of(binding)))
-                yield _BINDING_US
+                yield
         return found
 
     def _drop_stale_results(self) -> None:

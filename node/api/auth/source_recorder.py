@@ -29,7 +29,7 @@ from node.api.auth.routed_denies import RoutedDenies
 from node.base.background.timing import RETRY_S, backoff_s
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import in_turns
 from node.base.work.steps import Steps, completed, slices
 from node.delivery.dead_letters.selection import decode_arguments
 from node.delivery.dead_letters.targets import address_of, subscription_id_of
@@ -53,7 +53,6 @@ from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, SHARE_QUEUE_P
 from node.v1.mqtt_topics_pb2 import StoredMappings
 
 _TOPICS_PER_COMMAND = 64
-_ENDPOINT_US = 60
 _INDEX_POLL_S = 0.002
 _RETRY_S_MAX = 1.0
 _ROUTING_KINDS = (*POLICY_KINDS, MQTT_INBOUND_KIND, MQTT_OUTBOUND_KIND)
@@ -138,9 +137,8 @@ class SourceRecorder:
             sources.update(rules.sources_of(reading))
         exposed = set[str]()
         topic_ids = []
-        pace = WorkPace()
         for name in destinations if sources else ():
-            present = await pace.run(self._routed.denied_sources(rules, topic_endpoint(name)))
+            present = await in_turns(self._routed.denied_sources(rules, topic_endpoint(name)))
             if sources <= present or ANY_SOURCE in present:
                 continue
             if (topic := self._catalog.topic_by_name(name)) is None:
@@ -200,7 +198,7 @@ class SourceRecorder:
             arrivals = forwards.unrecorded
             forwards.unrecorded = {}
             additions: _Additions = {}
-            await WorkPace().run(self._find_additions(forwards, arrivals, additions))
+            await in_turns(self._find_additions(forwards, arrivals, additions))
             for sources, topic_ids in additions.items():
                 for batch in slices(topic_ids, _TOPICS_PER_COMMAND):
                     await self._add(batch, sources, Deadline(HOLD_S))
@@ -225,7 +223,7 @@ class SourceRecorder:
                 following += yield from self._routed.following(arrival)
             pending += [one for one in dict.fromkeys(following) if one not in arrivals]
             arrivals.update(dict.fromkeys(following))
-            yield _ENDPOINT_US
+            yield
 
     def _storage_of(self, endpoint: Endpoint) -> list[Arrival]:
         """Returns the topic of a queue, which may have another name."""

@@ -136,12 +136,6 @@ class DestinationDirectory:
         return catalog.topic_changes, catalog.subscription_changes, shared, catalog.access_changes
 
     @property
-    def search_us(self) -> int:
-        """Returns the cost of matching one pattern against all names."""
-        shared = min(self._catalog.shared.counters.topics, survey.SURVEYED_MAX)
-        return 10 + self._catalog.topic_count + shared
-
-    @property
     def last_topic_number(self) -> int:
         return self._catalog.numbers.next_topic - 1
 

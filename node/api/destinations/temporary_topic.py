@@ -17,8 +17,6 @@ from node.messaging.queues.transient.owner import QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.queues.transient.service import TransientQueues
 
-_COPY_US = 20
-
 
 @dataclass(slots=True, eq=False)
 class _MailboxSubscriber:
@@ -31,9 +29,7 @@ class _MailboxSubscriber:
     def deliver_live(self, message: LiveMessage, _matches: Sequence[LiveSubscription], /) -> int:
         values = message.derived  # the record's values for selectors
         is_selected = self.selector is None or self.selector.selects(values)
-        message.spent_us += values.take_spent_us()
         if is_selected:
-            message.spent_us += _COPY_US
             self.transient.submit(self.mailbox.target, message.data, lambda _refused: None)
         return is_selected
 

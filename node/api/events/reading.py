@@ -16,7 +16,7 @@ from node.api.events.requests import find_target, named_in, part_of_topic
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import after_of, page_size, token_of
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.events.service import EventLog
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
@@ -35,7 +35,6 @@ from quorumq.v1 import events_pb2 as pb
 from quorumq.v1.errors_pb2 import Error
 from quorumq.v1.routing_pb2 import ExchangeInfo, GetExchangeRequest
 
-_EVENTS_PER_TURN = 200
 _MISSING = ("TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "EXCHANGE_NOT_FOUND")
 
 
@@ -69,7 +68,7 @@ class EventReader:
             first_shown = bisect_left(events, int(below), key=_position)
             del events[first_shown:]
         response = pb.ListEventsResponse()
-        async for event in PacedItems(events[::-1], _EVENTS_PER_TURN):
+        async for event in paced(events[::-1]):
             if only_resource is not None:
                 is_within = concerns(event.resource, only_resource)
             else:

@@ -22,6 +22,7 @@ from node.base.records.headers import remove_route
 from node.base.records.ingest import HEADERS_MAX
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, check_within
+from node.base.work.pace import paced
 from node.base.work.steps import Steps
 from node.log.produce.disk_admission import DiskAdmission
 from node.log.produce.send_queues import no_room
@@ -39,10 +40,7 @@ COPIES_MAX = 50_000  # of all its records together
 _BindingRequest = pb.BindRequest | pb.UnbindRequest
 
 
-_HEADERS_PER_TURN = 10_000
-
 NAMES_MAX = 100  # in each list of one PublishResult
-_NAME_US = 5  # to check the caller's rights on one
 
 
 class RoutingApi:
@@ -262,12 +260,7 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
     ]
     messages: list[RoutedMessage] = []
     copies = 0
-    headers = 0
-    for record in request.records:
-        headers += len(record.headers)
-        if headers > _HEADERS_PER_TURN:
-            headers = 0
-            await asyncio.sleep(0)
+    async for record in paced(request.records):
         keys = forms.checked_text("subject", record.subject), *extra_keys
         if len(record.headers) <= HEADERS_MAX + 1:
             remove_route(record)
@@ -345,5 +338,5 @@ class PublishReport:
                 else:
                     result.refusals.add(queue=queue.name, reason=refused.error.reason)
             if route.extra_copies:
-                yield _NAME_US
+                yield
         return result

@@ -26,7 +26,7 @@ from node.base.records.headers import EXCHANGE_HEADER
 from node.base.records.ingest import BatchRefused
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
-from node.base.work.runners import NotQuick
+from node.base.work.budget import NotQuick
 from node.log.produce.disk_admission import ANSWER_LIFETIME_S, DiskAdmission
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.copies import (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
@@ -14,6 +13,7 @@ from node.api.auth.permissions import Action
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.rpc import paging
 from node.base.rpc.errors import bad_request, check_within
+from node.base.work.pace import pause_if_due
 from node.messaging.routing.arguments import arguments_of, stored_arguments
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
@@ -34,8 +34,6 @@ from quorumq.v1 import routing_pb2 as pb
 
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000
-
-_ARGUMENTS_PER_TURN = 5_000
 
 
 def checked_text(field: str, text: str) -> str:
@@ -119,13 +117,9 @@ async def with_arguments(
 ) -> list[StoredBinding]:
     """Returns the complete rows of a request's bindings."""
     rows = []
-    count = 0
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
         rows.append(replace(row, arguments=stored_arguments(binding.arguments)))
-        count += len(binding.arguments)
-        if count > _ARGUMENTS_PER_TURN:
-            count = 0
-            await asyncio.sleep(0)
+        await pause_if_due()
     return rows
 
 

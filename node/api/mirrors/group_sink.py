@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from node.api.mirrors.log_sink import LogSink, subscription_id
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.delivery.kafka_groups.configs import config_row, group_settings
 from node.delivery.kafka_groups.model import CONSUMER_PROTOCOL_TYPE, GroupType
 from node.delivery.kafka_groups.offsets import GROUP_SETTINGS
@@ -35,9 +35,6 @@ from node.v1.groups_pb2 import STORED_GROUP_TYPE_SHARE, GroupRecord
 from quorumq.v1.messaging_pb2 import StartPosition
 
 _EARLIEST = StartPosition(earliest={}).SerializeToString()
-# These estimate the work of building a row and of checking one, for WorkPace.
-_ROW_US = 100
-_CHECK_US = 10
 
 SubscriptionKey = tuple[str, str]  # its topic's id at the source, and its group's key
 
@@ -67,7 +64,6 @@ class GroupSink:
         # it has refused it.
         self._sent_subscriptions: set[_SubscriptionState] = set()
         self._sent_configs: dict[str, bytes] = {}  # by group key
-        self._pace = WorkPace()
 
     def _subscriptions(self) -> dict[SubscriptionKey, Subscription]:
         return {
@@ -114,7 +110,7 @@ class GroupSink:
             key = key_of(row)
             if key not in configs and key not in kept and self._is_copied(row):
                 rows.append(MirroredRow(key=mirrored_row(row).key))
-            await self._pace.spend(_CHECK_US)
+            await pause_if_due()
         for key, group_configs in configs.items():
             value = group_configs.SerializeToString(deterministic=True)
             values[key] = value
@@ -122,7 +118,7 @@ class GroupSink:
             last_value = stored.value if stored else self._sent_configs.get(key)
             if value != last_value:
                 rows.append(_object_row(GROUP_CONFIG_KIND, key, value))
-            await self._pace.spend(_ROW_US)
+            await pause_if_due()
         if rows:
             await self._run.copy_rows(rows)
         self._sent_configs = values
@@ -154,10 +150,10 @@ class GroupSink:
             if not is_stored and state not in self._sent_subscriptions:
                 rows.append(self._subscription_row(topic_id, key, is_shared, settings))
             topics_by_group[key].add(topic.name)
-            await self._pace.spend(_CHECK_US if is_stored and not is_shared else _ROW_US)
+            await pause_if_due()
         for key, topic_names in sorted(topics_by_group.items()):
             rows += self._group_rows(key, groups[key], topic_names)
-            await self._pace.spend(_ROW_US)
+            await pause_if_due()
         rows = self._deletions(existing.values(), wanted_ids) + rows
         if rows:
             await self._run.copy_rows(rows)

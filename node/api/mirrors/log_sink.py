@@ -20,7 +20,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.records.ingest import BYTES_LIMIT, BatchLimits, BatchRefused, ingest_steps
 from node.base.records.timestamps import SOURCE_TIMED, mark_batch
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import Steps, slices
 from node.delivery.kafka_groups.model import NO_OFFSET
 from node.log.placement.choice import default_factor
@@ -54,7 +54,6 @@ from quorumq.v1.admin_pb2 import TopicConfig
 # The source has accepted the records, perhaps compressed or under other settings.
 _LIMITS = BatchLimits(BYTES_LIMIT, BYTES_LIMIT)
 _COMMITS_PER_COMMAND = 100
-_ROW_US = 100
 
 
 class CopiedTopic(NamedTuple):
@@ -101,7 +100,6 @@ class LogSink:
         self._run = run
         self._catalog = run.context.catalog
         self._sent: dict[str, CopiedTopic] = {}  # the topics of the last `put_topics`
-        self._pace = WorkPace()
 
     def copies(self) -> list[Topic]:
         """Returns the mirror's topics. A dry run, whose mirror number is 0, has none."""
@@ -125,7 +123,7 @@ class LogSink:
         changed = {one: topic for one, topic in topics.items() if self._sent.get(one) != topic}
         for topic_id, topic in changed.items():
             rows.append(self._topic_row(topic_id, topic))
-            await self._pace.spend(_ROW_US)
+            await pause_if_due()
         if rows:
             await self._run.copy_rows(rows)
         self._sent = dict(topics)

@@ -25,7 +25,7 @@ from node.messaging.mqtt.retained.service import PAGE_MESSAGES, PAGE_S, Retained
 from node.messaging.mqtt.routing.subscriptions import MqttSubscription
 from node.messaging.mqtt.sessions.session import PersistentSession
 
-_PORTION_US = 4_000  # bounds the conversion work of one `enqueue`
+_PORTION_ITEMS = 500  # messages and user properties that one `enqueue` converts
 # How often `_store` repeats changed values. A busier topic is soon corrected by its next message.
 _CORRECTIONS_MAX = 3
 
@@ -182,10 +182,10 @@ def _copy(message: MqttMessage, wanted: MqttSubscription) -> MqttMessage:
 def _portions(messages: list[MqttMessage]) -> Iterator[list[MqttMessage]]:
     """Splits a page whose messages have so many properties that one call would take long."""
     first = 0
-    spent_us = 0
+    items = 0
     for end, message in enumerate(messages, start=1):
-        spent_us += message.conversion_us
-        if spent_us >= _PORTION_US or end == len(messages):
+        items += 1 + len(message.user_properties)
+        if items >= _PORTION_ITEMS or end == len(messages):
             yield messages[first:end]
             first = end
-            spent_us = 0
+            items = 0

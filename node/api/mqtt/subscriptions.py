@@ -23,7 +23,8 @@ from node.api.mqtt.retained_feed import RetainedFeed
 from node.api.mqtt.system_topics import Figures, matches_figures
 from node.base.filters.topic_filters import SHARE_PREFIX, has_wildcards, matches_topic
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
+from node.base.work.steps import Steps
 from node.delivery.push.shared_prefetch import PrefetchMember, SharedPrefetch
 from node.messaging.live.model import LiveMessage, LiveSubscription
 from node.messaging.mqtt.message import live_message, live_space
@@ -34,8 +35,6 @@ from node.messaging.mqtt.routing.subscriptions import (
 )
 from node.messaging.mqtt.sessions.session import PersistentSession
 
-_ADMISSION_US = 30
-_LEVEL_US = 5
 _EARLY_LEVELS_MAX = 100
 
 
@@ -102,9 +101,8 @@ class Subscriptions:
         """Takes up the stored subscriptions of the session."""
         assert self.session is not None
         await self.parts.router.routing.barrier.join()  # Another node may have changed them.
-        pace = WorkPace()
         for subscription in self.parts.subscriptions.of(self.session.queue):
-            await pace.spend(_LEVEL_US * _levels(subscription.filter))
+            await pause_if_due()
             self._memory.take(memory_of(subscription.filter))
             if _is_shared(subscription) and self.access.rights.may_subscribe(subscription.filter):
                 await self._join(subscription)
@@ -148,7 +146,6 @@ class Subscriptions:
             for index, refused in zip(accepted, outcomes, strict=True):
                 refusals[index] = refused
         needing_retained = []
-        pace = WorkPace()
         for request, subscription, refused in zip(requests, wanted, refusals, strict=True):
             is_new = subscription.filter not in self.by_filter
             if refused is None:
@@ -158,7 +155,7 @@ class Subscriptions:
                     self.deliveries.begin_retained()
                     needing_retained.append(subscription)
                 await self._activate(subscription)
-                await pace.spend(_LEVEL_US * _levels(subscription.filter))
+                await pause_if_due()
             elif is_new:
                 await self._leave(subscription.filter)
         self._memory.give(sum(memory_of(one) for one in admitted if one not in self.by_filter))
@@ -179,9 +176,8 @@ class Subscriptions:
         admitted: list[str] = []
         refusals: list[RequestRefused | None] = []
         added: set[str] = set()
-        pace = WorkPace()
         for subscription in wanted:
-            await pace.spend(_ADMISSION_US)
+            await pause_if_due()
             is_new = subscription.filter not in self.by_filter and subscription.filter not in added
             try:
                 await self.access.check_subscribe(subscription.filter)
@@ -270,11 +266,10 @@ class Subscriptions:
             # A QoS 0 subscription needs messages of any QoS live. Other filters must listen too,
             # so that `deliver_live` can skip a message that one of them has the session store.
             self._listens_above_qos_0 = True
-            pace = WorkPace()
             for one in sorted(self.by_filter.values(), key=lambda one: -one.qos):
                 if not _is_shared(one):
                     self._listen(1, one)
-                    await pace.spend(_LEVEL_US * _levels(one.filter))
+                    await pause_if_due()
 
     def _listen(self, qos: int, options: MqttSubscription) -> None:
         """Subscribes to the live messages that are published at QoS 0, or at QoS 1 and 2."""
@@ -304,9 +299,8 @@ class Subscriptions:
             context = self.access.context
             await self.parts.subscriptions.remove(queue, filters, self.fence, context)
         existed = []
-        pace = WorkPace()
         for topic_filter in filters:
-            await pace.spend(_LEVEL_US * _levels(topic_filter))
+            await pause_if_due()
             existed.append(self.by_filter.pop(topic_filter, None) is not None)
             if existed[-1]:
                 self.parts.system.counts.subscriptions -= 1
@@ -353,11 +347,11 @@ class Subscriptions:
         if self._feed is not None:
             self._feed.close()
 
-    def _unsubscribing(self) -> Iterator[int]:
+    def _unsubscribing(self) -> Steps[None]:
         while self._live:
             _, live = self._live.popitem()
             self.parts.live.unsubscribe(live)
-            yield _LEVEL_US * _levels(live.pattern)
+            yield
 
 
 def _is_shared(options: MqttSubscription | SubscribeRequest) -> bool:

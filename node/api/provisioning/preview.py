@@ -13,7 +13,7 @@ from node.api.provisioning.demands import declared_resource
 from node.api.provisioning.trial import CallTrial
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, check_within
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.policies.estimate import Estimate
 from node.messaging.policies.service import PolicyService
 from node.messaging.queues.replicated.directory import QueueDirectory
@@ -26,8 +26,6 @@ from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 from quorumq.v1.policies_pb2 import Policy, PolicyImpact
 from quorumq.v1.queues_pb2 import DeclareQueueRequest
-
-_CALLS_PER_TURN = 20
 
 
 @dataclass(eq=False, repr=False)
@@ -42,7 +40,7 @@ class CallPreview:
         deadline = Deadline(Deadline.of(context).left_s() / 2)
         await self.policies.current(deadline)
         plan = _Plan(self.policies, context, deadline)
-        async for call in PacedItems(request.calls, _CALLS_PER_TURN):
+        async for call in paced(request.calls):
             with suppress(RequestRefused):  # A refused call changes nothing.
                 await self.trial.authorize(call, context)
                 await plan.add(call)

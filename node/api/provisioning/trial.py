@@ -21,7 +21,7 @@ from node.api.context import RequestContext
 from node.api.provisioning.demands import Demands
 from node.api.provisioning.rules import CHECKED_CALLS_MAX
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.schedules.directory import ScheduleDirectory
 from node.messaging.schedules.service import schedule_key
 from node.store.metadata.partition_router import PartitionRouter
@@ -29,7 +29,6 @@ from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX, DEFAULT_P
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.security_pb2 import AclEntry
 
-_ITEMS_PER_TURN = 20
 _OWN_ENTRIES_MAX = 10 * ACLS_PER_PRINCIPAL_MAX
 
 
@@ -63,7 +62,7 @@ class CallTrial:
         revoked = await _rules(effects.revoked)
         rights = PlannedAuthorizer(self._catalog, granted, set(revoked))
         demands = Demands(self._catalog, self.usage, self._schedules, effects, context)
-        async for index, call in PacedItems(enumerate(request.calls), _ITEMS_PER_TURN):
+        async for index, call in paced(enumerate(request.calls)):
             try:
                 await self.authorize(call, context, rights)
                 demands.add(call)
@@ -112,4 +111,4 @@ def _own_entries(entries: Sequence[AclEntry], context: RequestContext) -> list[A
 
 async def _rules(entries: Sequence[AclEntry]) -> list[AclRule]:
     check_within("effects", len(entries), 0, _OWN_ENTRIES_MAX)
-    return [acl_rules([entry])[0] async for entry in PacedItems(entries, _ITEMS_PER_TURN)]
+    return [acl_rules([entry])[0] async for entry in paced(entries)]

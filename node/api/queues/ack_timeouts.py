@@ -16,12 +16,11 @@ from typing import Any, NamedTuple, Protocol
 from cluster.tasks import TaskGroup
 from node.api.queues.ledger import DeliveryLedger
 from node.base.background.timing import every
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.matching import policies_of
 
 _CHECK_INTERVAL_S = 1.0
-_WATCHES_PER_TURN = 200
 
 
 class TimedConsumer(Protocol):
@@ -158,7 +157,7 @@ class AckTimeouts:
                     break
                 policies_changed = policy_changes != self._catalog.policy_changes
                 policy_changes = self._catalog.policy_changes
-                async for watch in PacedItems(watched, _WATCHES_PER_TURN):
+                async for watch in paced(watched):
                     if policies_changed:
                         watch.restart()
                     watch.check(now_ms)

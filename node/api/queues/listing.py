@@ -18,12 +18,12 @@ from node.api.auth.permissions import Action
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.paging import after_of, page_size, token_of
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata import survey
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.listing import NAMES_PER_TURN, ROWS_PER_TURN, key_prefixes, scan_queue_keys
+from node.store.metadata.listing import NAMES_PER_TURN, key_prefixes, scan_queue_keys
 from node.store.metadata.listing_pages import Page, searched_name
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.names import escape, unescape
@@ -76,7 +76,7 @@ class QueueListing:
         listed: list[Ranked] = []
         exclusive: list[QueueHandle] = []
         by_name, _ = await self.page()
-        async for queue in PacedItems(by_name, ROWS_PER_TURN):
+        async for queue in paced(by_name):
             if (row := directory.get(queue.key)) is not None:
                 listed.append(Ranked(row.topic, row.subscription))
             else:
@@ -101,7 +101,7 @@ class QueueListing:
         size = page_size(size_by_name(self._request))
         key_by_sort_name = dict[str, str]()
         keys = (
-            PacedItems(self._named_keys(), ROWS_PER_TURN)
+            paced(self._named_keys())
             if self._names
             else scan_queue_keys(self._catalog, self._prefixes, per_turn=NAMES_PER_TURN)
         )
@@ -110,7 +110,7 @@ class QueueListing:
         key_by_sort_name.update((self._sort_name(key), key) for key in self._exclusive_keys())
         later = sorted(sort_name for sort_name in key_by_sort_name if sort_name > after)
         chosen = list[QueueHandle]()
-        async for sort_name in PacedItems(later, ROWS_PER_TURN):
+        async for sort_name in paced(later):
             key = key_by_sort_name[sort_name]
             queue = self._visible(key) if self._is_wanted(key) else None
             if queue:

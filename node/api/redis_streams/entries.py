@@ -29,6 +29,7 @@ from node.api.transactions.calls import TransactionApi
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import paced
 from node.log.redis_streams.batch import EntryBatch, added_of, deleted_at_once
 from node.log.redis_streams.batch import IdOrFailure as IdOrFailure
 from node.log.redis_streams.batch import NewEntry as NewEntry
@@ -70,7 +71,6 @@ _DESCRIBE = AccessRule(Action.DESCRIBE)
 _DELETE = AccessRule(Action.DELETE)
 _QUALIFY = AccessRule(None)
 _CONFIGURE = (AccessRule(Action.PRODUCE), READ_TOPIC)
-_CHECKS_PER_TURN = 500
 _CHOSEN_IDS = (IdMode.EXPLICIT, IdMode.NEXT_SEQUENCE)
 
 
@@ -242,9 +242,7 @@ class StreamEntriesApi:
                 self._service, self._admission, found, group_id, context, may_trim=may_trim
             )
             entries = await complete(writer.record_bytes_max)
-            for count, entry in enumerate(entries, 1):
-                if not count % _CHECKS_PER_TURN:
-                    await asyncio.sleep(0)
+            async for entry in paced(entries):
                 _check_record(entry.record, writer)
                 if context.authorizer is not None and may_name_reply(entry.record):
                     batch = batch_of([entry.record])

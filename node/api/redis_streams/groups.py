@@ -28,6 +28,7 @@ from node.api.redis_streams.removal import (
 )
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.work.pace import paced
 from node.delivery.redis_groups.early_read import PageEncoder
 from node.delivery.redis_groups.proposer import READ_ENTRIES_MAX
 from node.delivery.redis_groups.service import (
@@ -73,7 +74,6 @@ MISSING = ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
 _Step = own.GroupStep
 _BACKOFF_S_MIN = 0.001
 _BACKOFF_S_MAX = 0.1
-_STREAMS_PER_TURN = 100
 _CLAIMS = (_Step.KIND_CLAIM, _Step.KIND_AUTO_CLAIM)
 _SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
 
@@ -280,9 +280,7 @@ class StreamGroupApi:
         waits for `block_ms`, where 0 means for ever and None not at all. It waits within
         `while_waiting`, and only there can it be cancelled without losing entries."""
         with AS_REFUSALS, await self._admission.admit("Pull", context) as ticket:
-            for count, read in enumerate(reads, 1):
-                if not count % _STREAMS_PER_TURN:
-                    await asyncio.sleep(0)
+            async for read in paced(reads):
                 await self._authorize(ticket, read.ref, Action.CONSUME)
                 context.client.poll(full_name(context.qualify(read.ref.topic)), read.ref.name)
                 try:

@@ -18,7 +18,7 @@ from node.api.context import RequestContext
 from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.base.work.runners import WorkPace
+from node.base.work.pace import in_turns
 from node.log.redis_streams.renaming import StreamRenaming
 from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.listing import Scan, key_prefixes, scan_topics
@@ -165,9 +165,7 @@ class StreamRenamingApi:
         """Runs the checks of renaming_rights.py, and lets the event loop run between them."""
         await self._admission.refresh_rights()
         topic = require_topic(self._admission.catalog, request.name, None)
-        pace = WorkPace()
-        for cost_us in check_renaming(self._admission, topic, request.new_name, context):
-            await pace.spend(cost_us)
+        await in_turns(check_renaming(self._admission, topic, request.new_name, context))
 
 
 def _renaming_rights(

@@ -20,7 +20,7 @@ from node.api.access.rules import (
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.context import RequestContext
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.precedence import OPERATOR, POLICY, TOPIC_LIMITS
 from node.store.metadata.policies.subjects import topic_subject
@@ -33,7 +33,6 @@ from node.v1 import definitions_pb2 as own
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
 
 _CONFIGURE_TOPIC = AccessRule(Action.ALTER_CONFIGS, "name")
-_PARTITION_US = 20
 
 
 class LocalStorage(NamedTuple):
@@ -91,12 +90,11 @@ class DefinitionsApi:
     async def local_storage(self, context: RequestContext) -> LocalStorage:
         await self._require("DescribeLogDirs", context, DESCRIBE_CLUSTER)
         partition_bytes = {}
-        pace = WorkPace()
         with AS_REFUSALS:
             for topic in await surveyed_topics(self._admission.catalog):
                 if context.may_list(topic.name):
                     partition_bytes[topic.name] = self._placement.local_bytes(topic)
-                await pace.spend(topic.partitions * _PARTITION_US)
+                await pause_if_due()
             disk = self._placement.disk
             return LocalStorage(disk.total_bytes, disk.free_bytes, partition_bytes)
 

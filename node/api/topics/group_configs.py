@@ -15,7 +15,7 @@ from node.api.context import RequestContext
 from node.api.events.changes import caller_of, describe_difference
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.config_changes import ConfigEdit, GroupConfigChanges
 from node.delivery.kafka_groups.configs import (
     COPY_RECORD_CONFIG,
@@ -41,8 +41,6 @@ __all__ = [
     "reset_age_ms",
 ]
 
-_GROUPS_PER_TURN = 500
-
 
 class GroupConfigApi:
     """Reads and changes group configs. The caller needs an ACL entry on the group, a right on the
@@ -66,7 +64,7 @@ class GroupConfigApi:
             needed = Permission(Action.DESCRIBE_CONFIGS)
             if not context.has(needed):
                 self._deny("ListConfigResources", context, missing_right(context, needed))
-            rows = PacedItems(list(self._catalog.objects_of(GROUP_CONFIG_KIND)), _GROUPS_PER_TURN)
+            rows = paced(list(self._catalog.objects_of(GROUP_CONFIG_KIND)))
             return sorted([GroupConfigs.FromString(row.value).name async for row in rows])
 
     async def alter(

@@ -32,7 +32,7 @@ from node.api.events.changes import caller_of
 from node.api.events.requests import find_target, part_of_topic
 from node.api.topics.group_calls import GroupCalls
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.assignors import ASSIGNORS, Assignment
 from node.delivery.kafka_groups.commits import Enlist, Failure, Failures
 from node.delivery.kafka_groups.configs import group_settings
@@ -104,7 +104,6 @@ __all__ = [
     "PartitionName",
 ]
 
-_GROUPS_PER_TURN = 100
 # A member that waits for partitions asks this often, because nobody reads them meanwhile.
 _WAITING_INTERVAL_MS = 500
 
@@ -126,7 +125,7 @@ class GroupApi(GroupCalls):
         """Returns the node of each group's coordinator. That node refuses an invalid name."""
         with await self._admission.admit("FindCoordinator", context):
             keys = []
-            async for name in PacedItems(names, _GROUPS_PER_TURN):
+            async for name in paced(names):
                 try:
                     keys.append(escape(name))
                 except RequestRefused:
@@ -317,7 +316,7 @@ class GroupApi(GroupCalls):
         with await self._admission.admit("ListGroups", context):
             own = await self._coordinator.own_groups()
             found = []
-            async for term, key in PacedItems(own, _GROUPS_PER_TURN):
+            async for term, key in paced(own):
                 await term.load(key)
                 with suppress(GroupRefused), term.open(key) as group:
                     if group.exists and may_use(Action.DESCRIBE, group, context):

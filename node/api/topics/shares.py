@@ -18,7 +18,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.configs import GroupSettings, group_settings
 from node.delivery.queue.session.fetcher import FetchLimits, FetchSource, Leased, QueueFetcher
 from node.delivery.queue.session.held_ranges import Disposal, OffsetSettlement
@@ -44,7 +44,6 @@ __all__ = [
 ]
 
 _CATCH_UP_S = 1.0
-_TOPICS_PER_TURN = 100
 
 Sources = dict[int, FetchSource | RequestRefused]  # by partition
 
@@ -114,7 +113,7 @@ class ShareConsumer:
         sources: dict[str, Sources] = {}
         with AS_REFUSALS, await self._admission.admit("ShareFetch", context) as ticket:
             deadline = Deadline(_CATCH_UP_S)
-            async for name in PacedItems(asked, _TOPICS_PER_TURN):
+            async for name in paced(asked):
                 try:
                     sources[name] = await self._sources_of(name, asked[name], ticket, deadline)
                 except RequestRefused as refused:

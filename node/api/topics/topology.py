@@ -13,7 +13,7 @@ from node.api.context import RequestContext
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
@@ -30,8 +30,6 @@ __all__ = [
     "TopologyApi",
     "with_defaults",
 ]
-
-_NAMES_PER_TURN = 500
 
 
 class TopologyApi:
@@ -66,7 +64,7 @@ class TopologyApi:
         """Returns the visible topics, without the shared topics if there are too many of those."""
         with AS_REFUSALS, await self._admission.admit("ListTopics", context):
             await self._topology.catch_up(Deadline.of(context))
-            topics = PacedItems(await surveyed_topics(self._catalog), _NAMES_PER_TURN)
+            topics = paced(await surveyed_topics(self._catalog))
             return [topic async for topic in topics if context.may_list(topic.name)]
 
     def stand_ins(self) -> list[Topic]:
@@ -93,7 +91,7 @@ class TopologyApi:
         with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
             is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
             find = partial(self._find, is_fresh=is_fresh, is_for_sending=is_for_sending)
-            return {name: find(name, context) async for name in PacedItems(names, _NAMES_PER_TURN)}
+            return {name: find(name, context) async for name in paced(names)}
 
     def _find(
         self, name: str, context: RequestContext, *, is_fresh: bool, is_for_sending: bool

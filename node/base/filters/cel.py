@@ -32,8 +32,6 @@ FILTER_BYTES_MAX = 1_000
 _NESTING_MAX = 20
 _SHORT_BYTES_MAX = 256  # `contains` searches a longer value in steps.
 _SEARCH_BYTES = 256 << 10  # per step
-_SEARCHED_BYTES_PER_US = 200
-_UNCHARGED_US_MAX = 10  # A cheaper evaluation yields no step.
 
 # Texts are bytes, and None is null: a record without key, a header without value.
 Value = bytes | int | float | None
@@ -92,16 +90,13 @@ class RecordFilter:
         return self._test(_Fields(record)) is True
 
     def steps(self, record: pb.Record) -> Steps[bool]:
-        """Decides in steps, which only a record with long texts or many headers needs."""
+        """Decides in steps, which only a record with long texts needs."""
         fields = _Fields(record)
         for getter, text in self._searches:
             value = getter(fields)
             if isinstance(value, bytes) and len(value) > _SHORT_BYTES_MAX:
                 fields.found[getter, text] = yield from _search(value, text)
-        is_wanted = self._test(fields) is True
-        if fields.cost_us > _UNCHARGED_US_MAX:
-            yield fields.cost_us
-        return is_wanted
+        return self._test(fields) is True
 
 
 record_filter = lru_cache(maxsize=1_024)(RecordFilter)
@@ -160,10 +155,9 @@ def _respelled(comparison: _NegatedComparison) -> str:
 class _Fields:
     """Reads each part of a record at most once, however many tests a filter has."""
 
-    __slots__ = ("_headers", "_record", "_unread", "_values", "cost_us", "found")
+    __slots__ = ("_headers", "_record", "_unread", "_values", "found")
 
     def __init__(self, record: pb.Record) -> None:
-        self.cost_us = 0
         self.found: dict[tuple[Getter, bytes], bool] = {}  # the searches that were done in advance
         self._record = record
         self._unread = iter(record.headers)
@@ -178,7 +172,6 @@ class _Fields:
             else:
                 value = self._record.key if self._record.HasField("key") else None
             self._values[name] = value
-            self.cost_us += len(value) >> 10 if isinstance(value, bytes) else 0
         return self._values[name]
 
     def _header(self, name: str) -> object:
@@ -187,7 +180,6 @@ class _Fields:
             if (unread := next(self._unread, None)) is None:
                 return _ABSENT
             self._headers.setdefault(unread.name, unread)
-            self.cost_us += 1
         if not header.HasField("value"):
             return None
         value = header.value
@@ -204,7 +196,7 @@ def _field(name: str | None) -> Getter:
 
 def _search(value: bytes, text: bytes) -> Steps[bool]:
     for at in range(0, len(value), _SEARCH_BYTES):
-        yield min(len(value) - at, _SEARCH_BYTES) // _SEARCHED_BYTES_PER_US
+        yield
         if value.find(text, at, at + _SEARCH_BYTES + len(text)) >= 0:
             return True
     return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import STEP_US, Steps
+from node.base.work.steps import Steps
 
 PATTERN_BYTES_MAX = 1_024
 # As in Redis, a class that is not closed extends to the end of the pattern.
@@ -41,11 +41,6 @@ def literal_start(pattern: bytes) -> bytes:
     return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
 
 
-def match_cost_us(pattern_bytes: int, name_bytes: int) -> int:
-    """At worst, each byte of a pattern is compared with each byte of the name."""
-    return 1 + pattern_bytes * name_bytes // 200
-
-
 class GlobSet:
     """A set of patterns, which are tried one by one as in Redis. Patterns and names are Latin-1."""
 
@@ -61,16 +56,11 @@ class GlobSet:
     def matching(self, name: str) -> Steps[list[str]]:
         found = []
         data = name.encode("latin-1")
-        spent_us = 0
         for pattern in list(self._compiled):
             compiled = self._compiled.get(pattern)  # It may have been removed during a pause.
             if compiled and compiled.fullmatch(data):
                 found.append(pattern)
-            spent_us += match_cost_us(len(pattern), len(data))
-            if spent_us >= STEP_US:
-                yield spent_us
-                spent_us = 0
-        yield spent_us
+            yield
         return found
 
 

@@ -60,8 +60,6 @@ _HALF = re.compile(rb"\xed[\xa0-\xbf]")
 _HALF_START = 0xED
 # No adapter writes more fields: a type and a value for each of 10,000 properties, and a few others.
 _DETAILS_FIELDS_MAX = 20_100
-_DETAILS_BYTES_PER_US = 16
-_DETAILS_US_MAX = 30_000
 
 # Maps each JMS header to its record header. The order gives the bits of `well_known_headers`.
 _WELL_KNOWN = {
@@ -265,8 +263,7 @@ def selector_lookup(record: pb.Record, delivery_count: int = 1) -> Values:
         letter = details.letters.get(name)
         return value if letter is None else _narrowed(value, letter)
 
-    details_us = len(data) // _DETAILS_BYTES_PER_US
-    return Values(lookup, 2 + len(listed) + min(details_us, _DETAILS_US_MAX))
+    return Values(lookup)
 
 
 def _well_known_text(

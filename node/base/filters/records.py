@@ -12,7 +12,7 @@ from quorumq.v1 import records_pb2 as pb
 
 
 def predicate_steps(cel_filter: str, selector: str, record: pb.Record) -> Steps[bool]:
-    """Returns whether a record matches both filters, and yields the cost of the evaluation."""
+    """Returns whether a record matches both filters."""
     if cel_filter and not (yield from record_filter(cel_filter).steps(record)):
         return False
     if not selector:
@@ -20,7 +20,7 @@ def predicate_steps(cel_filter: str, selector: str, record: pb.Record) -> Steps[
     compiled = compile_selector(selector)
     values = selector_lookup(record)
     is_selected = compiled.selects(values)
-    yield values.spent_us
+    yield
     return is_selected
 
 

@@ -10,11 +10,13 @@ from operator import methodcaller
 
 from node.base.filters.wildcards import K, PatternTrie, V
 from node.base.records.ingest import SUBJECT_BYTES_MAX
-from node.base.work.steps import STEP_US, Steps, completed
+from node.base.work.steps import Steps, completed
 
 TOPIC_BYTES_MAX = SUBJECT_BYTES_MAX  # A topic name becomes the subject of a record.
 TOPIC_LEVELS_MAX = 128
 SHARE_PREFIX = "$share/"
+
+_VISITS_PER_STEP = 1_000
 
 
 def name_fault(name: str) -> str:
@@ -110,7 +112,7 @@ class FilterTrie(PatternTrie[K, V]):
         return completed(self.matching(name))
 
     def matching(self, name: str) -> Steps[list[V]]:
-        """Works like `match`, but yields its cost whenever it has visited many nodes."""
+        """Works like `match`, but yields whenever it has visited many nodes."""
         found: list[V] = []
         nodes = [self.root]
         visits = 0
@@ -129,8 +131,8 @@ class FilterTrie(PatternTrie[K, V]):
             if not reached:
                 return found
             visits += len(nodes)
-            if visits >= STEP_US:  # A visit counts as a microsecond.
-                yield visits
+            if visits >= _VISITS_PER_STEP:
+                yield
                 visits = 0
             nodes = reached
             takes_wildcards = True

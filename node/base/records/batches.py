@@ -4,8 +4,7 @@ The records stay opaque bytes, and a batch that needs no cut is never rebuilt. A
 delta equals its index unless the batch has gaps, in which case `offset_deltas` lists them (see
 sparse.py).
 
-Functions that return Steps are generators. They yield the cost of their work, so that the caller
-can pause between steps.
+Functions that return Steps are generators, so that the caller can pause between steps.
 """
 
 from __future__ import annotations
@@ -105,7 +104,7 @@ def split_by_partition(
     indexes_by_partition: dict[int, list[int]] = {}
     for request_index, record in enumerate(opened.records.records):
         if request_index % _STEP_RECORDS == 1:  # Not at 0, so that a single record needs no pause.
-            yield _STEP_RECORDS
+            yield
         try:
             fields = wire.MergedRecords.FromString(record)
         except DecodeError as error:
@@ -125,7 +124,7 @@ def split_by_partition(
         return [PartitionShare(only_partition, batch, range(opened.record_count))]
     shares = []
     for partition, indexes in sorted(indexes_by_partition.items()):
-        yield len(indexes)
+        yield
         shares.append(PartitionShare(partition, select_records(opened, indexes), indexes))
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
     opened.records.ClearField("records")
@@ -142,7 +141,7 @@ def divide(batch: bytes | memoryview, parts: Sequence[range]) -> Steps[list[byte
     batches = []
     for indexes in parts[:-1]:
         batches.append(select_records(opened, indexes))
-        yield len(indexes)
+        yield
     opened.producer_state = state
     return [*batches, select_records(opened, parts[-1])]
 

@@ -60,7 +60,7 @@ def envelope_and_records(batch: memoryview) -> Steps[tuple[bytes, memoryview]]:
         is_records = number == _RECORDS and batch[begin] & WIRE_TYPE_MASK == LENGTH_DELIMITED
         envelope += _EMPTY_RECORDS if is_records else batch[begin:end]
         if not field_count % _FIELDS_PER_STEP:
-            yield _FIELDS_PER_STEP
+            yield
     return bytes(envelope), batch[:0] if body is None else body
 
 
@@ -81,7 +81,7 @@ def chunks_of(text: memoryview) -> Steps[list[Chunk]]:
         if not field_count % _FIELDS_PER_STEP:
             if field_count > _BATCH_FIELDS_MAX:
                 raise DecodeError(f"it has too many records, {_OR_UNKNOWN}")
-            yield _FIELDS_PER_STEP
+            yield
     return [*chunks, Chunk(text[chunk_begin:], count)]
 
 
@@ -100,4 +100,4 @@ def _check_fields(record: memoryview) -> Steps[None]:
             if not count % _FIELDS_PER_STEP:
                 if count > _RECORD_FIELDS_MAX:
                     raise DecodeError(f"a record has too many headers, {_OR_UNKNOWN}")
-                yield _FIELDS_PER_STEP
+                yield

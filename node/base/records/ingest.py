@@ -13,7 +13,7 @@ record. A large batch is checked in chunks of records, between which the caller 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
@@ -238,7 +238,7 @@ def _ordinary_features(record: records_pb2.Record, limits: BatchLimits) -> int |
 def ingest_steps(
     batch: bytes | memoryview, limits: BatchLimits, *, has_producer: bool
 ) -> Steps[Ingested]:
-    """Does what `ingest` does, and yields the microseconds of each step of a costly batch."""
+    """Does what `ingest` does, and yields between the steps of a costly batch."""
     merged, text = yield from _opened(batch)
     features = _check_envelope(merged, limits, has_producer=has_producer)
     count = merged.record_count
@@ -263,7 +263,7 @@ def ingest_steps(
         parts = [opaque]
     else:
         del records
-        yield 0
+        yield
         if text is None:
             _, text = yield from _walking(envelope_and_records(memoryview(batch)))
         parts = []
@@ -271,7 +271,7 @@ def ingest_steps(
             parts.append(partial(parse, wire.OpaqueRecordList, chunk.text))
             records = parse(wire.MergedRecordList, chunk.text)
             yield from check.add(chunk.text, records, parts[-1], chunk.record_count)
-        yield 0
+        yield
     if append.features & SCHEDULED:
         append.columns = yield from _columns(parts, count)
     return append, check.dedup_ids or ()
@@ -286,7 +286,7 @@ def is_costly(batch: bytes | memoryview) -> bool:
 
 def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
     """Raises BatchRefused unless a batch has so few fields that it can be parsed at once."""
-    yield 0
+    yield
     merged, text = yield from _opened(batch)
     if merged.HasField("compressed"):
         text = yield from _decompressed(merged, bytes_max)
@@ -296,7 +296,7 @@ def check_size(batch: bytes | memoryview, bytes_max: int) -> Steps[None]:
         _refuse_repeated(content, chunk.record_count)
         headers += len(content.headers)
         _check_header_count(headers)
-        yield _step_us(chunk.text)
+        yield
 
 
 def _opened(
@@ -305,7 +305,7 @@ def _opened(
     """Parses a batch. The records of a large one are left out, and returned in encoded form."""
     if len(batch) <= QUICK_BYTES:
         return parse(wire.MergedRecordBatch, batch), None
-    yield 0
+    yield
     envelope, text = yield from _walking(envelope_and_records(memoryview(batch)))
     return parse(wire.MergedRecordBatch, envelope), text
 
@@ -313,10 +313,10 @@ def _opened(
 def _decompressed(merged: wire.MergedRecordBatch, bytes_max: int) -> Steps[bytes]:
     is_large = merged.uncompressed_bytes > QUICK_BYTES
     if is_large:
-        yield 0  # The caller may let large batches take turns, before their memory is taken.
+        yield  # The caller may let large batches take turns, before their memory is taken.
     text = decompress(merged.compressed, merged.uncompressed_bytes, bytes_max)
     if is_large:
-        yield _step_us(text)
+        yield
     return text
 
 
@@ -347,10 +347,6 @@ def _is_quick(content: wire.MergedRecords, record_count: int) -> bool:
     return fields <= _QUICK_FIELDS_MAX
 
 
-def _step_us(text: bytes | memoryview) -> int:
-    return 500 + len(text) // 1_000
-
-
 @dataclass(slots=True)
 class _RecordCheck:
     """Checks the records of a batch chunk by chunk, and notes their features and times in
@@ -365,12 +361,12 @@ class _RecordCheck:
 
     def add(
         self, text: bytes | memoryview, records: wire.MergedRecordList, opaque: Opaque, count: int
-    ) -> Iterator[int]:
+    ) -> Steps[None]:
         """Checks the next `count` records, given in encoded, merged and opaque form."""
         content = records.records
         records.ClearField("records")
         refuse_unknown(records, "of the record list", len(text))
-        yield _step_us(text)
+        yield
         self._check_records(opaque, count, len(text))
         if len(text) > UNKNOWN_BYTES_MAX:
             _refuse_repeated(content, count)
@@ -384,9 +380,9 @@ class _RecordCheck:
         content.ClearField("protocol_data")
         dedup_ids: Sequence[bytes] = ()
         if content.headers or content.ByteSize():  # Plain records have nothing else.
-            yield _step_us(text)
+            yield
             refuse_unknown(content, "of a record", len(text))
-            yield _step_us(text)
+            yield
             if content.headers and self.limits.checks_headers:
                 self.header_count += len(content.headers)
                 _check_header_count(self.header_count)
@@ -637,12 +633,12 @@ def _check_headers(
                 if found > HEADERS_MAX:
                     raise _malformed(f"a record has {found} headers, {HEADERS_MAX} are allowed")
     single = parse(wire.SingleHeaders, content.SerializeToString())
-    yield _step_us(text)
+    yield
     data = single.SerializeToString()
     merged = parse(wire.MergedHeaderList, data).headers
     merged.ClearField("value")
     refuse_unknown(merged, "of a header", len(data))
-    yield _step_us(text) + count
+    yield
     names = merged.name[:]
     if len(names) != count:
         raise _malformed("a header has no name: give it one, or leave it out")
@@ -677,7 +673,7 @@ def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
         data = opaque().SerializeToString()
         is_large = len(data) > QUICK_BYTES
         if is_large:
-            yield _step_us(data)
+            yield
         public = parse(records_pb2.RecordList, data)
         if is_large:  # These fields would be copied ten more times.
             for record in public.records:
@@ -690,7 +686,7 @@ def _columns(parts: Sequence[Opaque], count: int) -> Steps[bytes]:
         schedules.DiscardUnknownFields()  # The keys and values need not be copied again.
         listed.MergeFromString(schedules.SerializeToString())
         if len(parts) > 1:
-            yield 3 * len(records)
+            yield
     merged = listed.records
     columns = command.Columns()
     if any(merged.priority):

@@ -1,7 +1,8 @@
 """Describes long work as a generator, which its caller may pause between steps.
 
-Such a function yields estimated costs and returns its result, so `result = yield from work()`
-composes it. `completed` runs it without pauses, and runners.py runs it within a time budget.
+Such a function yields wherever it may be paused and returns its result, so
+`result = yield from work()` composes it. `completed` runs it without pauses, and `in_turns` or a
+WorkBudget pauses it when its time is up.
 """
 
 from __future__ import annotations
@@ -9,19 +10,15 @@ from __future__ import annotations
 import asyncio
 import codecs
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import islice
 from typing import TypeVar, cast
 
 T = TypeVar("T")
 R = TypeVar("R")
 S = TypeVar("S", bound=Sequence[object])
 
-# Yields the estimated microseconds of each step, after which it may be paused.
-Steps = Generator[int, None, T]
+Steps = Generator[None, None, T]
 
-STEP_US = 1_000
 STEP_BYTES = 64 << 10  # Any pass over this many bytes takes a few milliseconds at most.
-_BYTES_PER_US = 100
 
 
 def completed(steps: Steps[T]) -> T:
@@ -34,22 +31,12 @@ def completed(steps: Steps[T]) -> T:
         return result
 
 
-async def in_turns(steps: Steps[T]) -> T:
-    """Runs one step per iteration of the event loop."""
-    try:
-        while True:
-            next(steps)
-            await asyncio.sleep(0)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-
-
 def reporting(steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
     """Passes the outcome of the steps to a future, and ends early if that is cancelled."""
     try:
         while not result.cancelled():
-            yield next(steps)
+            next(steps)
+            yield
     except StopIteration as end:
         result.set_result(end.value)
     except Exception as error:
@@ -57,36 +44,18 @@ def reporting(steps: Steps[T], result: asyncio.Future[T]) -> Steps[None]:
 
 
 def pass_over(size: int) -> Steps[None]:
-    """Yields the cost of one pass over this many bytes, unless they are few."""
+    """Ends a step after one pass over this many bytes, unless they are few."""
     if size >= STEP_BYTES:
-        yield size // _BYTES_PER_US
+        yield
 
 
-def mapped(function: Callable[[T], R], items: Iterable[T], item_us: int) -> Steps[list[R]]:
-    """Maps a function that takes about `item_us` over the items, and yields every STEP_US."""
+def mapped(function: Callable[[T], R], items: Iterable[T]) -> Steps[list[R]]:
+    """Maps a function over the items, in one step each."""
     results = list[R]()
-    rest = map(function, items)
-    count = max(1, STEP_US // item_us)
-    while True:
-        before = len(results)
-        results += islice(rest, count)
-        if len(results) - before < count:
-            return results
-        yield count * item_us
-
-
-def weighed(
-    function: Callable[[T], R], items: Iterable[T], cost_us: Callable[[T], int]
-) -> Steps[list[R]]:
-    """Works like `mapped` for items whose cost differs."""
-    results = []
-    spent_us = 0
     for item in items:
+        if results:
+            yield
         results.append(function(item))
-        spent_us += cost_us(item)
-        if spent_us >= STEP_US:
-            yield spent_us
-            spent_us = 0
     return results
 
 
@@ -101,7 +70,7 @@ def append_parts(body: bytearray, parts: Iterable[bytes]) -> Steps[None]:
         body += part
         if len(body) - paused_at >= STEP_BYTES:
             paused_at = len(body)
-            yield from pass_over(STEP_BYTES)
+            yield
 
 
 def is_utf8(data: bytes | bytearray, step_bytes: int = 256 << 10) -> Steps[bool]:
@@ -110,7 +79,7 @@ def is_utf8(data: bytes | bytearray, step_bytes: int = 256 << 10) -> Steps[bool]
     try:
         for at in range(0, len(data), step_bytes):
             if at:
-                yield STEP_US
+                yield
             decoder.decode(data[at : at + step_bytes], final=at + step_bytes >= len(data))
     except UnicodeDecodeError:
         return False

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import RECORD_US
+from node.base.work.pace import pause_if_due
 from node.delivery.dead_letters.partition_copies import PartitionCopies
 from node.delivery.dead_letters.routes import Exchanges, LetterCopy, ReceivingQueue, RoutePlan
 from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit
@@ -86,7 +86,7 @@ class DeadLetterRouter:
                     transit.note_stored(key, 1 << letter_index)
                 else:
                     self._note_refusal(plan, transit, key, 1 << letter_index, refused)
-            await self.copies.spend(RECORD_US * len(receivers))
+            await pause_if_due()
         return sum(1 << letter_index for letter_index in queues_by_letter)
 
     def _note_refusal(

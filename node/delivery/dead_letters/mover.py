@@ -29,7 +29,7 @@ from node.base.counters import NodeCounters
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import BYTES_PER_US
+from node.base.work.steps import mapped
 from node.delivery.dead_letters.conversion import due_message, routed_letter, topic_records
 from node.delivery.dead_letters.exchange_router import DeadLetterRouter
 from node.delivery.dead_letters.letters import BATCH_RECORDS, numbered_by, retry_after_s
@@ -67,8 +67,6 @@ SERIES_MAX = 100
 # Waiting letters are routed again after any change of the catalog, but only at this average rate.
 _REROUTED_PER_S = 100
 _RETRIED_GROWTH = 8  # Each batch of letters that have waited is this many times the previous one.
-_DEATH_US = 25  # to add a death to a record
-_DEATHS_PER_STEP = 50
 _ASK_TIMEOUT_S = 10.0
 
 
@@ -257,7 +255,7 @@ class _QueueMover:
             outcome = await self._send(source, batch, route or topic_name)
             if outcome.waiting:  # No write paces the reading of these letters.
                 read_bytes = sum(len(one.data) for one in batch)
-                await self._node.exchanges.copies.spend(read_bytes // BYTES_PER_US)
+                await self._node.exchanges.copies.reserve(read_bytes)
         await self._record(outcome)
 
     def _enter_series(self, first: int) -> range:
@@ -446,12 +444,9 @@ class _QueueMover:
         origin: DeadLetterOrigin,
         convert: Callable[[GivenUp], RoutedLetter],
     ) -> dict[int, RoutedLetter]:
-        letters = {}
-        for given_up in batch:
-            letters[given_up.number - origin.number] = convert(given_up)
-            if len(letters) % _DEATHS_PER_STEP == 0:
-                await self._node.exchanges.copies.spend(_DEATH_US * _DEATHS_PER_STEP)
-        return letters
+        letters = await self._node.exchanges.copies.work().run(mapped(convert, batch))
+        indexes = (given_up.number - origin.number for given_up in batch)
+        return dict(zip(indexes, letters, strict=True))
 
     def _active_source(self) -> Topic:
         """Returns the queue's topic. Raises RequestRefused unless it may send letters."""

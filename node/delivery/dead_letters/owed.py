@@ -22,7 +22,6 @@ from node.partition.offset_bits import first_bit
 from node.partition.queues.tables import DeadLetterTable
 from node.partition.queues.update import LetterCopies
 
-_SEARCH_US = 20
 _STORED = ""  # in place of the path of a queue that has its copy
 _MISSING = "missing"  # and of one that does not exist
 
@@ -103,7 +102,7 @@ def list_owed_queues(letters: DeadLetterTable, note: Callable[[str], None]) -> S
             number = series.base_number
             # The bits include letters that have left since they were recorded.
             while path != _STORED and (later := bits >> (number - series.base_number)):
-                yield _SEARCH_US
+                yield
                 owed = number + first_bit(later)
                 number = letters.number_from(owed)
                 if number == owed:

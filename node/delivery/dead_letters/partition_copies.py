@@ -9,7 +9,6 @@ same host are served by one request. Every other partition gets a request of its
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -22,8 +21,8 @@ from node.base.records.headers import exchange_field
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
-from node.base.work.budget import BYTES_PER_US, RECORD_US
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
+from node.base.work.pace import pause_if_due
 from node.delivery.dead_letters.routes import RoutedLetter, RoutePlan, destination_deleted
 from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.dead_letters.targets import partition_of_key
@@ -38,7 +37,9 @@ from node.store.metadata.topics.model import Topic
 from node.v1 import command_pb2
 from node.v1.shared_pb2 import AppendCopiesRequest
 
-_BATCH_US = 300  # to send and store a batch, without its records
+# All queues together send this much in one iteration of the event loop.
+_BATCHES_PER_TURN = 8
+_BYTES_PER_TURN = 1 << 20
 
 
 class _Share(NamedTuple):
@@ -63,18 +64,13 @@ class PartitionCopies:
 
     router: PartitionRouter
     store: LetterStore
-    work: Callable[[], PacedWork]
+    work: Callable[[], WorkBudget]
     groups: Callable[[], GroupRequests]
     window: FanOutWindow
 
-    def __post_init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    async def spend(self, cost_us: int) -> None:
-        """Waits until the node's work budget allows this much."""
-        # Concurrent senders take turns, or they would all resume in the same iteration.
-        async with self._lock:
-            await self.work().run(cost for cost in (cost_us,))  # a job of a single step
+    async def reserve(self, batch_bytes: int) -> None:
+        """Waits until the node's work budget allows sending a batch."""
+        await self.work().reserve(1 / _BATCHES_PER_TURN + batch_bytes / _BYTES_PER_TURN)
 
     async def store_all(
         self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit
@@ -108,7 +104,7 @@ class PartitionCopies:
             """Returns the letters that the partition has stored."""
             bits = shares[part].bits
             batch = batch_for(bits, shares[part].delayed)
-            await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
+            await self.reserve(len(batch))
             passing = self.window.passing(plan.exchange, part.partition.group_id, len(batch))
             async with passing if is_paced else nullcontext():
                 response = await self.store.store(part.partition, replace(origin, bits=bits), batch)
@@ -164,7 +160,7 @@ class PartitionCopies:
                 )
                 delayed = partition_bits & ~destination.prompt
                 shares[_Part(key, target)] = _Share(partition_bits, delayed, host_id)
-            await self.spend(RECORD_US * (bits.bit_count() if topic.partitions > 1 else 1))
+            await pause_if_due()
         return shares
 
     def _reachable_host(self, topic: Topic) -> int:
@@ -178,7 +174,7 @@ class PartitionCopies:
         """Returns the indexes of the request's copies that are stored. Raises RequestRefused."""
         count = len(request.numbers)
         size = len(request.batches[0])
-        await self.spend(_BATCH_US + size // BYTES_PER_US)
+        await self.reserve(size)
         stored_bytes = size if self.groups().stores_once(size) else count * size
         async with self.window.passing_copies(fan_out, host_id, lambda: (count, stored_bytes)):
             response = await self.groups().send(host_id, request, Deadline(HOLD_S))

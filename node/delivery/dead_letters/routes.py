@@ -13,8 +13,7 @@ from node.base.filters.records import predicate_steps
 from node.base.filters.subjects import matches_subject
 from node.base.records.extra_keys import ExtraKeys
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import RECORD_US
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.delivery.dead_letters.targets import address_of
 from node.delivery.dead_letters.transit import DestinationKey
@@ -25,8 +24,6 @@ from node.store.metadata.topics.model import Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1.records_pb2 import Record
-
-_QUEUE_US = 8  # to examine a destination
 
 
 class ReceivingQueue(Protocol):
@@ -62,7 +59,7 @@ class LetterCopy(NamedTuple):
 class LetterRouter(Protocol):
     """Finds the queues of dead letters. Its calls may raise RequestRefused."""
 
-    work: PacedWork
+    work: WorkBudget
 
     async def route_letter(
         self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
@@ -144,16 +141,15 @@ class RoutePlan:
     def _add_route(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], bits: int
     ) -> Steps[None]:
-        """Adds the queues as destinations of the letters in `bits`. Yields estimated
-        microseconds."""
+        """Adds the queues as destinations of the letters in `bits`."""
         catalog = self.catalog
         # A copy in the topic of a skipped queue would reach that queue too, so it gets an
         # addressee: the only subscription that may receive it.
         skipped_topics = {address_of(catalog, self.namespace, name).topic for name in skipped}
-        yield _QUEUE_US * len(skipped)
+        yield
         delay_queues = 0
         for queue in queues:
-            yield _QUEUE_US
+            yield
             if queue.name in skipped:
                 continue
             is_in_memory = not queue.topic_id
@@ -198,7 +194,7 @@ class RoutePlan:
         matching = 0
         for letter_index in offsets_of(0, bits):
             record = self.letters[letter_index].record
-            yield RECORD_US
+            yield
             if pattern and not matches_subject(pattern, record.subject):
                 continue
             if (yield from predicate_steps(settings.filter, settings.selector, record)):

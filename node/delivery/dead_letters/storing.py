@@ -18,7 +18,7 @@ from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.dead_letters.letters import LIMITS, store_once
 from node.log.dependencies import depend_on, depend_on_sender
 from node.log.produce.overflow import AppendGate, overflow_of

@@ -1,10 +1,8 @@
 """Kafka's server-side assignors, which decide which member of a group reads which partitions.
 
-An assignor is a generator (`Steps`). It yields the estimated microseconds of its work, so that the
-caller can let other tasks run, and returns the assignments. Within an assignor, a member is an
-index into the sorted list of members, and its load is its number of partitions.
-
-The numbers passed to `meter.spend` only decide when to pause. They never affect an assignment.
+An assignor is a generator (`Steps`). It yields wherever the caller may let other tasks run, and
+returns the assignments. Within an assignor, a member is an index into the sorted list of members,
+and its load is its number of partitions.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from node.base.work.steps import STEP_US, Steps
+from node.base.work.steps import Steps
 
 # Members with different subscriptions may need several passes. Equal ones need a single pass.
 _BALANCING_PASSES_MAX = 10
@@ -51,19 +49,6 @@ Assignor = Callable[[Sequence[Subscriber], Mapping[str, TopicShape]], Steps[dict
 _Partition = tuple[int, TopicRef]  # The number comes first, so that sorting interleaves the topics.
 
 
-class _Meter:
-    """Adds up estimated microseconds, so that a small group needs no pause."""
-
-    def __init__(self) -> None:
-        self._spent_us = 0
-
-    def spend(self, cost_us: int) -> Steps[None]:
-        self._spent_us += cost_us
-        if self._spent_us >= STEP_US:
-            spent_us, self._spent_us = self._spent_us, 0
-            yield spent_us
-
-
 @dataclass(slots=True)
 class _Pool:
     """Topics with the same subscribers, among whom their partitions can move freely."""
@@ -79,9 +64,8 @@ def assign_range(
     """Divides each topic into consecutive ranges. Topics with the same subscribers and as many
     partitions are divided alike, so that a member can join their records by key."""
     members = sorted(subscribers, key=lambda member: member.order)
-    meter = _Meter()
     result: list[dict[TopicRef, frozenset[int]]] = [{} for _ in members]
-    pools = yield from _pools(members, topics, meter)
+    pools = yield from _pools(members, topics)
     for pool in pools:
         for ref, count in pool.topics:
             per_member, remainder = divmod(count, len(pool.members))
@@ -90,7 +74,7 @@ def assign_range(
                 end = start + (per_member + 1 if rank < remainder else per_member)
                 result[index][ref] = frozenset(range(start, end))
                 start = end
-            yield from meter.spend(2 + count)
+            yield
     return {
         member.member_id: assignment for member, assignment in zip(members, result, strict=True)
     }
@@ -107,25 +91,24 @@ def assign_uniform(
     the pools' `owned` in place.
     """
     members = sorted(subscribers, key=lambda member: member.order)
-    meter = _Meter()
-    pools = yield from _pools(members, topics, meter)
+    pools = yield from _pools(members, topics)
     loads = [0] * len(members)
-    taken = yield from _keep_previous(members, pools, loads, meter)
+    taken = yield from _keep_previous(members, pools, loads)
     # Topics with few subscribers come first, because the others can make up for them.
     pools.sort(key=lambda pool: len(pool.members))
     for pool in pools:
-        yield from _assign_unowned(pool, taken, loads, meter)
+        yield from _assign_unowned(pool, taken, loads)
     for _ in range(_BALANCING_PASSES_MAX):
         moves = 0
         for pool in pools:
-            moves += yield from _balance(pool, loads, meter)
+            moves += yield from _balance(pool, loads)
         if not moves or len(pools) == 1:
             break
-    return (yield from _collect_assignments(members, pools, meter))
+    return (yield from _collect_assignments(members, pools))
 
 
 def _collect_assignments(
-    members: Sequence[Subscriber], pools: Sequence[_Pool], meter: _Meter
+    members: Sequence[Subscriber], pools: Sequence[_Pool]
 ) -> Steps[dict[str, Assignment]]:
     """Merges each member's partitions from all pools, and returns them by member id."""
     by_member: list[dict[TopicRef, list[int]]] = [{} for _ in members]
@@ -133,11 +116,11 @@ def _collect_assignments(
         for index, owned in pool.owned.items():
             for number, ref in owned:
                 by_member[index].setdefault(ref, []).append(number)
-            yield from meter.spend(1 + len(owned) // 2)
+            yield
     result: dict[str, Assignment] = {}
     for member, by_topic in zip(members, by_member, strict=True):
         result[member.member_id] = {ref: frozenset(numbers) for ref, numbers in by_topic.items()}
-        yield from meter.spend(2 + len(by_topic))
+        yield
     return result
 
 
@@ -145,26 +128,24 @@ ASSIGNORS: Mapping[str, Assignor] = {"uniform": assign_uniform, "range": assign_
 DEFAULT_ASSIGNOR = "uniform"
 
 
-def _pools(
-    members: Sequence[Subscriber], topics: Mapping[str, TopicShape], meter: _Meter
-) -> Steps[list[_Pool]]:
+def _pools(members: Sequence[Subscriber], topics: Mapping[str, TopicShape]) -> Steps[list[_Pool]]:
     """Groups the topics by their subscribers, and leaves out those that have none."""
     readers: dict[str, list[int]] = {name: [] for name in sorted(topics)}
     for index, member in enumerate(members):
         for name in member.topics:
             if name in readers:
                 readers[name].append(index)
-        yield from meter.spend(1 + len(member.topics) // 4)
+        yield
     pools: dict[tuple[int, ...], _Pool] = {}
     for name, indexes in readers.items():
         if indexes:
             pools.setdefault(tuple(indexes), _Pool(indexes)).topics.append(topics[name])
-        yield from meter.spend(2 + len(indexes) // 20)
+        yield
     return list(pools.values())
 
 
 def _keep_previous(
-    members: Sequence[Subscriber], pools: Sequence[_Pool], loads: list[int], meter: _Meter
+    members: Sequence[Subscriber], pools: Sequence[_Pool], loads: list[int]
 ) -> Steps[dict[TopicRef, set[int]]]:
     """Lets members keep those previous partitions that still exist and that they subscribe to.
     Returns the partitions that have an owner now."""
@@ -179,17 +160,17 @@ def _keep_previous(
                 taken[ref].update(kept)
                 pool.owned.setdefault(index, []).extend((n, ref) for n in kept)
                 loads[index] += len(kept)
-            yield from meter.spend(3 + len(numbers) // 3)
-        yield from meter.spend(1 + len(names) // 20)
+            yield
+        yield
     return taken
 
 
 def _assign_unowned(
-    pool: _Pool, taken: Mapping[TopicRef, set[int]], loads: list[int], meter: _Meter
+    pool: _Pool, taken: Mapping[TopicRef, set[int]], loads: list[int]
 ) -> Steps[None]:
     """Gives each partition without an owner to the member with the lowest load."""
     lightest = _load_heap(pool, loads)
-    yield from meter.spend(1 + len(lightest) // 2)
+    yield
     for ref, count in pool.topics:
         free = [number for number in range(count) if number not in taken[ref]]
         for number in free:
@@ -197,7 +178,7 @@ def _assign_unowned(
             pool.owned.setdefault(index, []).append((number, ref))
             loads[index] += 1
             heapq.heapreplace(lightest, (loads[index], index))
-        yield from meter.spend(2 + count // 10 + len(free))
+        yield
 
 
 def _load_heap(pool: _Pool, loads: Sequence[int]) -> list[tuple[int, int]]:
@@ -205,12 +186,12 @@ def _load_heap(pool: _Pool, loads: Sequence[int]) -> list[tuple[int, int]]:
     return sorted((loads[index], index) for index in pool.members)
 
 
-def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
+def _balance(pool: _Pool, loads: list[int]) -> Steps[int]:
     """Moves partitions from the busiest members to the idlest, and returns how many."""
     lightest = _load_heap(pool, loads)
     # The loads are negated, so that this heap has the highest one first.
     heaviest = sorted((-loads[index], index) for index, owned in pool.owned.items() if owned)
-    yield from meter.spend(1 + len(lightest))
+    yield
     moves = 0
     sorted_givers = set[int]()
     # A move updates each member in only one of the heaps. Its stale entry in the other does no
@@ -224,7 +205,7 @@ def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
         if giver not in sorted_givers:
             sorted_givers.add(giver)
             owned.sort()  # It then gives up some of each topic, and not one topic as a whole.
-            yield from meter.spend(len(owned) // 2)
+            yield
         pool.owned.setdefault(taker, []).append(owned.pop())
         loads[giver] -= 1
         loads[taker] += 1
@@ -234,5 +215,5 @@ def _balance(pool: _Pool, loads: list[int], meter: _Meter) -> Steps[int]:
         else:
             heapq.heappop(heaviest)
         moves += 1
-        yield from meter.spend(3)
+        yield
     return moves

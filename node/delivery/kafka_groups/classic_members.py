@@ -6,14 +6,14 @@ A *classic* member uses JoinGroup and SyncGroup, and one such member computes th
 The first member of KIP-848 *upgrades* a classic group to a consumer group, and the departure of the
 last one *downgrades* it. In between, the coordinator assigns partitions to the classic members too.
 Each of them runs a rebalance of its own for every step toward its target. Both conversions are
-generators (`Steps`) that yield their cost, so that the caller can let other tasks run.
+generators (`Steps`) that yield often, so that the caller can let other tasks run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from node.base.work.steps import Steps, weighed
+from node.base.work.steps import Steps, mapped
 from node.delivery.kafka_groups.assignors import TopicShape
 from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.epoch_group import ShapeOf
@@ -34,7 +34,6 @@ from node.v1.groups_pb2 import GroupAssignment, GroupRecord
 
 # Conversion drops the user data of assignments. These protocols need it only for their assignor.
 _STANDARD_PROTOCOLS = ("range", "roundrobin", "sticky", "cooperative-sticky")
-_UPGRADE_FACTOR = 4  # A member costs this many times as much to convert as to load.
 
 
 class ClassicMembers:
@@ -172,7 +171,7 @@ def upgrade_steps(
         group.adopt(_upgraded(old, classic.generation, shapes), now_ms)
 
     members = list(classic.members.values())
-    steps = weighed(adopt, members, lambda member: _UPGRADE_FACTOR * member.coding_us())
+    steps = mapped(adopt, members)
     is_complete = yield from _run_while_unchanged(
         steps, lambda: (classic.edits, classic.generation)
     )
@@ -192,7 +191,7 @@ def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMach
     def add(old: EpochMember) -> None:
         members.append(_downgraded(old, now_ms))
 
-    steps = weighed(add, list(group.members.values()), EpochMember.coding_us)
+    steps = mapped(add, list(group.members.values()))
     is_complete = yield from _run_while_unchanged(steps, lambda: group.changes)
     if not is_complete:
         return None
@@ -206,8 +205,8 @@ def downgrade_steps(group: ConsumerGroupMachine, now_ms: int) -> Steps[GroupMach
 def _run_while_unchanged(steps: Steps[object], state: Callable[[], object]) -> Steps[bool]:
     """Runs the steps, but stops and returns False as soon as the result of `state` changes."""
     before = state()
-    for cost_us in steps:
-        yield cost_us
+    for _ in steps:
+        yield
         if state() != before:
             return False
     return True

@@ -23,7 +23,7 @@ from node.base.background.leading import while_leading
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.commits import GroupCommits
 from node.delivery.kafka_groups.locator import (
     FIND_S,
@@ -58,7 +58,6 @@ logger = logging.getLogger(__name__)
 EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
 _WATCH_S = 1.0
 _SWEEP_S = 60.0
-_GROUPS_PER_TURN = 500
 # A node that has just started needs a moment to advertise its own port.
 _HAND_OVER_TICKS = 3
 _CREATE_AGAIN_S = 10.0
@@ -114,7 +113,7 @@ class GroupCoordinator:
         deadline = Deadline(FIND_S)
         by_shard = dict[int, int | GroupRefused]()
         nodes = []
-        async for key in PacedItems(keys, _GROUPS_PER_TURN):
+        async for key in paced(keys):
             shard = self.locator.shard_of(key)
             if shard not in by_shard:
                 try:
@@ -158,7 +157,7 @@ class GroupCoordinator:
             raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS) from refused
         if terms:
             await self.catch_up()
-        keys = PacedItems(stored_keys(self._objects.catalog) if terms else [], _GROUPS_PER_TURN)
+        keys = paced(stored_keys(self._objects.catalog) if terms else [])
         return [
             (term, key) async for key in keys if (term := terms.get(self.locator.shard_of(key)))
         ]
@@ -287,7 +286,7 @@ class GroupCoordinator:
         self._clean_until_ms = math.inf
         cleaned, self._cleaned = self._cleaned, {}
         expired = {}
-        async for key, summary in PacedItems(group_summaries(catalog).items(), _GROUPS_PER_TURN):
+        async for key, summary in paced(list(group_summaries(catalog).items())):
             if (term := terms.get(self.locator.shard_of(key))) is None:
                 continue
             if summary.has_members and not term.has_members(key):

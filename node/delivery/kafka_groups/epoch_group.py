@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from copy import copy
 
-from node.base.work.steps import Steps, weighed
+from node.base.work.steps import Steps, mapped
 from node.delivery.kafka_groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Assignor, TopicShape
 from node.delivery.kafka_groups.epoch_member import (
     JOIN_EPOCH,
@@ -81,9 +81,7 @@ class EpochGroup(Machine):
     def loading_steps(cls, record: GroupRecord, now_ms: int) -> Steps[EpochGroup]:
         group = cls(GroupRecord(generation=record.generation), now_ms)
         members = (EpochMember.from_record(row, now_ms) for row in record.members)
-        yield from weighed(
-            lambda member: group.adopt(member, now_ms), members, EpochMember.coding_us
-        )
+        yield from mapped(lambda member: group.adopt(member, now_ms), members)
         return group
 
     def adopt(self, member: EpochMember, now_ms: int) -> None:
@@ -126,7 +124,7 @@ class EpochGroup(Machine):
     def encoding_steps(self) -> Steps[None]:
         for _ in range(_ENCODING_PASSES):
             changed = [member for member in self.members.values() if member.record is None]
-            yield from weighed(EpochMember.to_record, changed, EpochMember.coding_us)
+            yield from mapped(EpochMember.to_record, changed)
 
     def describe(self, name: str) -> GroupDescription:
         """Leaves out the members, which only `describe_epochs` can express."""

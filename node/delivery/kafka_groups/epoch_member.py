@@ -24,9 +24,6 @@ AWAY_EPOCH = -2  # A static member has stopped, and keeps its partitions for its
 DEFAULT_SESSION_TIMEOUT_MS = 45_000
 
 _NAME_OVERHEAD_BYTES = 64
-# The estimated time to encode or decode a member, and each topic of its assignment.
-_MEMBER_US = 40
-_ASSIGNED_TOPIC_US = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,11 +180,6 @@ class EpochMember:
             for ref, numbers in sorted(self.assigned.items()):
                 self.record.assignment.topics.add(topic=ref.name, partitions=sorted(numbers))
         return self.record
-
-    def coding_us(self) -> int:
-        """Estimates the cost of `from_record` or `to_record`."""
-        assigned_us = sum(_ASSIGNED_TOPIC_US + len(numbers) for numbers in self.assigned.values())
-        return _MEMBER_US + len(self.topics) + assigned_us
 
     def replace_topics(self, topics: tuple[str, ...]) -> None:
         """Sets `topics`, and patches the cached record if possible. A new topic can change all

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from node.base.work.steps import Steps, weighed
+from node.base.work.steps import Steps, mapped
 from node.delivery.kafka_groups.member import GroupMember, JoinReply, SyncReply
 from node.delivery.kafka_groups.model import (
     GROUP_BYTES_MAX,
@@ -82,12 +82,12 @@ class GroupMachine(Machine):
     @classmethod
     def loading_steps(cls, record: GroupRecord, now_ms: int) -> Steps[Machine]:
         members = _members_of(record, now_ms)
-        loaded = yield from weighed(lambda one: one, members, GroupMember.coding_us)
+        loaded = yield from mapped(lambda one: one, members)
         return cls(record, now_ms, loaded)
 
     def encoding_steps(self) -> Steps[None]:
         changed = [member for member in self.members.values() if member.record is None]
-        yield from weighed(GroupMember.to_record, changed, GroupMember.coding_us)
+        yield from mapped(GroupMember.to_record, changed)
 
     def to_record(self) -> GroupRecord:
         record = GroupRecord(

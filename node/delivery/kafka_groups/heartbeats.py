@@ -15,8 +15,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns, paced
 from node.delivery.kafka_groups.classic_members import check_upgrade, upgrade_steps
 from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.epoch_group import EpochGroup
@@ -38,7 +37,6 @@ from node.delivery.kafka_groups.model import (
 )
 from node.delivery.kafka_groups.terms import STEP_S, CoordinatorTerm
 
-_RIGHTS_PER_TURN = 250  # topics whose rights are checked in one turn of the event loop
 _CHECK_AGAIN = -1  # No catalog has this version, so the next heartbeat derives the topics again.
 
 
@@ -131,7 +129,7 @@ class HeartbeatHandler:
         which `HostedGroup.claim` then refuses."""
         matched = await self.matching(profile.regex) if profile.regex else ()
         topics = set[str]()
-        async for name in PacedItems((*profile.names, *matched), _RIGHTS_PER_TURN):
+        async for name in paced((*profile.names, *matched)):
             if self.may_consume(name):
                 topics.add(name)
             if len(topics) > GROUP_TOPICS_MAX:

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.kafka_groups.model import (
     GROUP_TOPICS_MAX,
     GROUPS_MAX,

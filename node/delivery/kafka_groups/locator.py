@@ -16,7 +16,7 @@ from node.base.background.timing import QUICK_RETRY_S, poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
 from node.store.metadata.coordinator_placement import group_among
 from node.store.metadata.objects.endpoints import endpoints_of
@@ -41,7 +41,6 @@ _PROTOCOL = "kafka"
 
 # A view is more useful without members than late.
 _MEMBERS_TIMEOUT_S = 1.0
-_GROUPS_PER_TURN = 50  # of the event loop
 
 
 class CoordinatorLocator:
@@ -134,7 +133,7 @@ def record_of_rows(rows: Mapping[int, bytes]) -> GroupRecord:
 async def records_here(local: LocalReplica, request: GroupKeys) -> GroupRecords:
     """Returns groups from a local shard, without the members' opaque protocol data."""
     response = GroupRecords()
-    async for key in PacedItems(request.keys, _GROUPS_PER_TURN):
+    async for key in paced(request.keys):
         if rows := local.store.machine.group_rows.groups.get(key):
             record = record_of_rows(rows)
             for member in record.members:
@@ -160,7 +159,7 @@ async def saved_records(
     catalog = router.catalog
     records = {
         key: record
-        async for key in PacedItems(list(keys), _GROUPS_PER_TURN)
+        async for key in paced(list(keys))
         if (record := stored_group(catalog, key)) is not None
     }
     keys_by_shard = _keys_with_members(router, records)

@@ -20,9 +20,6 @@ from node.delivery.kafka_groups.model import (
 )
 from node.v1.groups_pb2 import GroupAssignment, GroupMemberRecord
 
-_MEMBER_US = 30
-_BYTES_PER_US = 100
-
 JoinReply = Callable[[GroupJoined | GroupRefused], None]
 SyncReply = Callable[[GroupSynced | GroupRefused], None]
 
@@ -64,10 +61,6 @@ class GroupMember:
             self.record = member_record(self.member_id, self.request, self.request.topics)
             self.record.assignment.CopyFrom(self.assignment)
         return self.record
-
-    def coding_us(self) -> int:
-        """Estimates the cost of `from_record` or `to_record`."""
-        return _MEMBER_US + self.size // _BYTES_PER_US
 
     def describe(self, protocol: str | None) -> MemberDescription:
         """Leaves out the metadata and the assignment if there is no protocol."""

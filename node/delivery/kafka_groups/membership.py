@@ -19,7 +19,7 @@ from cluster.api import RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.kafka_groups.assignors import TopicRef, TopicShape
 from node.delivery.kafka_groups.classic_members import ClassicMembers, downgrade_steps
 from node.delivery.kafka_groups.commits import Failure

@@ -36,12 +36,12 @@ def assign_shared(
     subscribers: Sequence[Subscriber], topics: Mapping[str, TopicShape]
 ) -> Steps[dict[str, Assignment]]:
     """Shares the partitions of a topic that has more readers than partitions, so that no member is
-    idle. The other topics are divided as in a consumer group. Yields estimated microseconds."""
+    idle. The other topics are divided as in a consumer group."""
     readers: dict[str, list[Subscriber]] = {name: [] for name in sorted(topics)}
     for member in sorted(subscribers, key=lambda one: one.order):
         for name in filter(readers.__contains__, member.topics):
             readers[name].append(member)
-        yield 1 + len(member.topics) // 4
+        yield
     divided = {
         name: topic for name, topic in topics.items() if len(readers[name]) <= topic.partitions
     }
@@ -51,7 +51,7 @@ def assign_shared(
         if name not in divided:
             for member_id, numbers in _share(topics[name], members).items():
                 result[member_id][topics[name].ref] = frozenset(numbers)
-            yield 4 * len(members)
+            yield
     return dict(result)
 
 

@@ -21,8 +21,8 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import QUICK_RETRY_S, SLOW_RETRY_S, every, poll_until
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
-from node.base.work.steps import Steps, completed, in_turns
+from node.base.work.pace import in_turns, pause_if_due
+from node.base.work.steps import Steps, completed
 from node.delivery.kafka_groups.consumer_group import ConsumerGroupMachine
 from node.delivery.kafka_groups.group import GroupMachine
 from node.delivery.kafka_groups.hosted import HostedGroup
@@ -54,7 +54,6 @@ logger = logging.getLogger(__name__)
 # below the shortest session timeout.
 STEP_S = 5.0
 _GROUP_OVERHEAD_BYTES = 2_048
-_EXPIRED_BYTES_PER_US = 40  # the estimated speed at which expired members are removed
 
 _MACHINES = {cls.group_type: cls for cls in (GroupMachine, ConsumerGroupMachine, ShareGroupMachine)}
 
@@ -146,12 +145,12 @@ class CoordinatorTerm:
         self.used_bytes += size - group.counted_bytes
         group.counted_bytes = size
 
-    async def tick(self, elapsed_ms: int, pace: WorkPace) -> None:
+    async def tick(self, elapsed_ms: int) -> None:
         """Expires members, and saves the changes that no running request is going to save."""
         self.now_ms += elapsed_ms
         for group in self.hosted():
             if group.machine.due_ms <= self.now_ms:
-                await self._expire(group, pace)
+                await self._expire(group)
             needs_save = not group.is_saved and not group.users and group.exists
             if needs_save and self._is_still_hosted(group):
                 group.users += 1  # until the task ends
@@ -175,7 +174,7 @@ class CoordinatorTerm:
         """Returns False if the group was dropped, or the term ended, during an await."""
         return self._groups.get(group.key) is group and self.store.is_current
 
-    async def _expire(self, group: HostedGroup, pace: WorkPace) -> None:
+    async def _expire(self, group: HostedGroup) -> None:
         """Removes timed-out members, with pauses: after a failover, all may expire in one tick."""
         while group.machine.due_ms <= self.now_ms and self._is_still_hosted(group):
             bytes_before = group.machine.size
@@ -185,7 +184,7 @@ class CoordinatorTerm:
             freed_bytes = bytes_before - group.machine.size
             if freed_bytes <= 0:
                 return
-            await pace.spend(freed_bytes // _EXPIRED_BYTES_PER_US)
+            await pause_if_due()
 
     def _drop_if_unused(self, group: HostedGroup) -> None:
         """Drops the group from memory if nothing needs it, and otherwise keeps the timer
@@ -316,7 +315,6 @@ class CoordinatorTerms:
             terms = [term for term in self.current().values() if term.used_bytes]
             if not terms:
                 break
-            pace = WorkPace()
             for term in terms:
-                await term.tick(elapsed_ms, pace)
+                await term.tick(elapsed_ms)
         self._is_ticking = False

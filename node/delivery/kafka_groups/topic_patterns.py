@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.kafka_groups.model import GroupError, GroupRefused
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import held_for
@@ -22,8 +22,6 @@ from node.store.metadata.survey import surveyed_topics
 REGEX_BYTES_MAX = 950
 _PATTERNS_KEPT = 1_024
 _NAMES_KEPT = 500_000  # for all expressions together, at 8 bytes each
-_MATCHES_PER_TURN = 10
-_NAMES_PER_TURN = 500
 # The engine has lookarounds and atomic groups, which Kafka's RE2/J refuses.
 _NOT_IN_RE2 = re.compile(r"(?<!\\)\(\?(?:<?[=!]|>)")
 
@@ -107,7 +105,7 @@ class TopicPatterns:
             changes = (catalog.edits, catalog.shared.changes)
             if self._changes == changes:
                 return
-            topics = PacedItems(await surveyed_topics(catalog), _NAMES_PER_TURN)
+            topics = paced(await surveyed_topics(catalog))
             # Topics that hold delayed messages are left out, or a member would read those early,
             # and again when they are due.
             names = {topic.name async for topic in topics if held_for(catalog, topic.name) is None}
@@ -123,6 +121,6 @@ async def _matching(regex: str, names: list[str], spelling: Spelling) -> list[st
     pattern = compile_regex(regex)
     return [
         name
-        async for name in PacedItems(names, _MATCHES_PER_TURN)
+        async for name in paced(names)
         if (spelled := spelling(name)) is not None and pattern.occurs_in(spelled)
     ]

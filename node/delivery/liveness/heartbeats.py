@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from cluster.api import PeerCalls
 from cluster.tasks import TaskGroup
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.liveness.timeouts import NODE_HEARTBEAT
 from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import liveness_pb2 as pb
@@ -97,7 +97,7 @@ class NodeHeartbeats:
         while await self._has_sessions.wait():
             await asyncio.sleep(HEARTBEAT_S)
             due, self._due = self._due, {}
-            async for function in PacedItems(due, _SESSIONS_PER_TURN):
+            async for function in paced(due):
                 function()
             await self._send_all()
             if not self._sessions:
@@ -139,7 +139,7 @@ class NodeHeartbeats:
             result = await self._calls.try_ask(node_id, NODE_HEARTBEAT, request, HEARTBEAT_S)
             if result is not None:
                 unconfirmed = [heartbeat.sessions[position] for position in result.unconfirmed]
-        async for session in PacedItems(unconfirmed, _SESSIONS_PER_TURN):
+        async for session in paced(unconfirmed):
             if session.fallback_round != self._round and not session.has_ended:
                 session.fallback_round = self._round
                 session.keys = None

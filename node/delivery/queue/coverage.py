@@ -11,18 +11,13 @@ from dataclasses import replace
 from node.base.filters.cel import record_filter
 from node.base.filters.records import record_predicate
 from node.base.filters.subjects import matches_subject
-from node.base.work.runners import WorkPace
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns, pause_if_due
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.storage.record_index import RecordRow
 from quorumq.v1.messaging_pb2 import StartPosition
 from quorumq.v1.records_pb2 import Record
-
-# The work for a record is at most proportional to the length of the filters times its own size.
-_WORK_PER_US = 500
-_RECORD_OVERHEAD_BYTES = 200
 
 
 def is_excluded(settings: QueueSettings, record: Record) -> bool:
@@ -40,14 +35,13 @@ class PacedFilter:
         self._settings = settings
         self._length = len(settings.subject_filter) + len(settings.filter) + len(settings.selector)
         self._other_settings = replace(settings, filter="")
-        self._pace = WorkPace()
         self.is_empty = not self._length
 
     async def excludes(self, body: bytes) -> bool:
         """Returns whether the queue's filters reject this serialized record."""
         if self.is_empty:
             return False
-        await self._pace.spend(self._length * (len(body) + _RECORD_OVERHEAD_BYTES) // _WORK_PER_US)
+        await pause_if_due()
         record = Record.FromString(body)
         settings = self._settings
         if settings.filter and not await in_turns(record_filter(settings.filter).steps(record)):

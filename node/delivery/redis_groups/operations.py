@@ -23,7 +23,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.tasks import TaskGroup
 from node.base.records.batches import records_of
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.delivery.queue.coverage import PacedFilter, precedes_start
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.lifetime import abandoned
@@ -65,8 +65,6 @@ _LIMITS = {
     "pending_entries_per_group": (PENDING_MAX, "pending entries; acknowledge some"),
     "rows_per_queue": (QUEUE_ROWS_MAX, "rows of waiting records"),
 }
-
-_IDS_PER_TURN = 50
 
 
 class RedisGroupLeader:
@@ -221,7 +219,6 @@ class RedisGroupLeader:
     ) -> pb.GroupInfoResponse:
         await local.group.read_index()
         store = local.store
-        pace = WorkPace()
         fetcher = OptionalFetcher()
         response = pb.GroupInfoResponse(now_ms=store.stamp().wall_time_ms)
         for subscription_id in request.subscription_ids:
@@ -232,7 +229,7 @@ class RedisGroupLeader:
             if request.with_consumers:
                 _, leader = self._view(local, subscription_id)
                 seen = {} if leader is None else self._seen_at_ms.get(leader, {})
-            await describe_group(store, queue, seen, response, pace, fetcher)
+            await describe_group(store, queue, seen, response, fetcher)
             response.groups[-1].subscription_id = subscription_id
         return response
 
@@ -307,6 +304,5 @@ async def drop_uncovered(leader: QueueLeader, row: Subscription, request: pb.Ste
                 if await filters.excludes(bodies[offset - batch_offset]):
                     continue
         covered.add(entry_id)
-        if not len(covered) % _IDS_PER_TURN:
-            await asyncio.sleep(0)
+        await pause_if_due()
     request.step.entries.CopyFrom(columns_of([one for one in requested_ids if one in covered]))

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
-from node.base.work.runners import WorkPace
+from node.base.work.pace import in_turns
 from node.base.work.steps import Steps
 from node.log.redis_streams import index
 from node.partition.offset_bits import first_bit
@@ -27,9 +27,6 @@ from node.store.tiering.errors import NotCached
 from node.v1 import pending_pb2 as pb
 
 _ROWS_PER_STEP = 1_000
-# The estimated time to describe a consumer and a group.
-_CONSUMER_US = 5
-_GROUP_US = 300
 
 
 async def describe_group(
@@ -37,7 +34,6 @@ async def describe_group(
     queue: Queue,
     seen: Mapping[bytes, int] | None,
     response: pb.GroupInfoResponse,
-    pace: WorkPace,
     fetcher: OptionalFetcher,
 ) -> None:
     """Adds the group to `response`. With `seen`, it lists the consumers too; `seen` has the times
@@ -45,8 +41,7 @@ async def describe_group(
     may_fetch = True
     while True:
         try:
-            for cost_us in _describe(store, queue, seen, response, may_fetch):
-                await pace.spend(cost_us)
+            await in_turns(_describe(store, queue, seen, response, may_fetch))
             return
         except NotCached as miss:
             if not may_fetch:
@@ -61,7 +56,7 @@ def _describe(
     response: pb.GroupInfoResponse,
     may_fetch: bool,
 ) -> Steps[None]:
-    """Yields estimated microseconds. If it raises NotCached, the response is unchanged."""
+    """If it raises NotCached, the response is unchanged."""
     group = queue.group or StreamGroup(queue.settled)
     last_id = yield from _last_delivered_id(store, queue, group, may_fetch)
     yield from group.pending.update_counts()
@@ -84,7 +79,7 @@ def _describe(
         info.last_pending.CopyFrom(id_message(pending.last_id))
     if seen is not None:
         yield from _describe_consumers(group, seen, info)
-    yield _GROUP_US
+    yield
 
 
 def _describe_consumers(
@@ -98,7 +93,7 @@ def _describe_consumers(
             seen_at_ms=max(consumer.seen_at_ms, seen.get(consumer.name, 0)),
             active_at_ms=consumer.active_at_ms,
         )
-        yield _CONSUMER_US
+        yield
 
 
 def _last_delivered_id(
@@ -130,7 +125,7 @@ def _first_undelivered_offset(queue: Queue) -> Steps[int]:
     for start in range(0, len(rows), _ROWS_PER_STEP):
         chunk = rows[start : start + _ROWS_PER_STEP]
         offset = min(offset, *(row.base_offset + first_bit(row.bits) for row in chunk))
-        yield len(chunk)
+        yield
     return offset
 
 

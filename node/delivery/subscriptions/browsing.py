@@ -18,10 +18,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from node.base.filters.jms_fields import selector_lookup
-from node.base.filters.selector import Selector, compile_selector, compiling_us
+from node.base.filters.selector import Selector, compile_selector
 from node.base.records.batches import records_of
 from node.base.rpc.call import Deadline
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.redis_groups import views as redis_views
 from node.log.redis_streams.index import shown_id
@@ -68,9 +68,8 @@ async def browse(
     response_bytes = 0
     deadline = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
-    pace = WorkPace()
     fetcher = Fetcher()
-    await pace.spend(compiling_us(request.selector))
+    await pause_if_due()
     while scanned < _SCANNED_RECORDS_MAX and deadline.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position)
@@ -100,7 +99,7 @@ async def browse(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms
             )
             _set_state(shown, queue, *unsettled[offset])
-            if await _is_wanted(request, selector, pace, shown, body):
+            if await _is_wanted(request, selector, shown, body):
                 shown.entry_id = shown_id(store, stored.row, offset)
                 response.records.append(shown)
                 response_bytes += shown.ByteSize()
@@ -181,7 +180,6 @@ def _set_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, hol
 async def _is_wanted(
     request: pb.BrowseRecordsRequest,
     selector: Selector | None,
-    pace: WorkPace,
     shown: pb.BrowsedRecord,
     body: bytes,
 ) -> bool:
@@ -204,7 +202,7 @@ async def _is_wanted(
             count += 1
         fields = selector_lookup(record, count)
         is_selected = selector.selects(fields)
-        await pace.spend(fields.spent_us)
+        await pause_if_due()
         if not is_selected:
             return False
     if len(body) <= _RECORD_BYTES_MAX:

@@ -12,7 +12,7 @@ from heapq import nsmallest
 from itertools import chain
 
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.registry import view_queue
 from node.delivery.queue.leader.settle_calls import release_request

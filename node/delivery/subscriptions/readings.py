@@ -17,7 +17,7 @@ from itertools import islice
 from cluster.api import OF_ONE_GROUP
 from cluster.interfaces import CorruptRow
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems, WorkPace
+from node.base.work.pace import paced, pause_if_due
 from node.base.work.steps import Steps, completed
 from node.delivery.dead_letters.pending import PendingLetters, departed_records
 from node.partition.accounts.balance import Balance, balance_of
@@ -44,9 +44,6 @@ _LATEST_SHOWN_MAX = 200  # A busy queue whose consumers keep up stores little.
 # A new leader may have thousands of parked instances. Several passes share them, and each spends
 # this long, so that none times out.
 READING_S = 1.5
-READ_US = 20  # the cost of one partition, or of one subscription in it
-_PARKED_US = 500
-_ROWS_PER_STEP = 50
 
 
 @dataclass(slots=True)
@@ -109,7 +106,7 @@ def read_partition(
             if scans and reading.present_records and rows and len(machine.queues):
                 pending = PendingLetters(catalog, local).count()
                 reading.settled_records = max(0, reading.present_records - pending)
-    yield READ_US
+    yield
     for row in rows:
         subscription, queue = _read_subscription(local, row)
         reading.subscriptions.append(subscription)
@@ -122,7 +119,7 @@ def read_partition(
             scanned = _newest_rows(queue)
             failing = (held for held in scanned if held.history.failed_attempts)
             subscription.failing_records = sum(held.bits.bit_count() for held in failing)
-        yield READ_US * (1 + len(scanned) // _ROWS_PER_STEP)
+        yield
     return reading
 
 
@@ -201,13 +198,11 @@ class InstanceReader:
         numbers: list[int] = []
         if not is_surveyed(catalog):
             numbers = await self.largest[Figure.BACKLOG].numbers(self.router.led())
-        found = [catalog.topic(number) async for number in PacedItems(numbers, _ROWS_PER_STEP)]
+        found = [catalog.topic(number) async for number in paced(numbers)]
         self._backlogged = [topic for topic in found if topic and topic.is_shared]
         return self._backlogged
 
-    async def read_parked(
-        self, topic: Topic, within: Deadline, pace: WorkPace
-    ) -> PartitionReading | None:
+    async def read_parked(self, topic: Topic, within: Deadline) -> PartitionReading | None:
         """Returns None unless the instance is led here, and could be read by the deadline."""
         group_id = topic.group_ids[0]
         host = self.router.instances.host(group_id)
@@ -224,7 +219,7 @@ class InstanceReader:
             return None
         if (reading := self._load_and_read(host, topic)) is not None:
             self._known[group_id] = term, reading
-        await pace.spend(_PARKED_US)
+        await pause_if_due()
         return reading
 
     def _load_and_read(self, host: LocalReplica, topic: Topic) -> PartitionReading | None:

@@ -20,7 +20,7 @@ from cluster.tasks import TaskGroup
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.events.drops import partition_drop
 from node.log.events.unroutable import UnroutableMessages
 from node.log.events.writer import WAIT_S, EventLogWriter
@@ -35,7 +35,6 @@ from node.v1.event_log_pb2 import CountMessagesRequest, MessageCount
 
 _FLUSH = peer_method("events.flush", Empty, Empty)
 _COLLECT_S = 0.5
-_TALLIES_PER_TURN = 32
 
 Describe = Callable[..., StoredEvent | None]
 
@@ -124,9 +123,9 @@ class EventLog:
     async def _collect(self) -> None:
         self._has_tallies.clear()
         tallies, self._tallies = self._tallies, Counter()
-        async for unroutable in PacedItems(list(self.unroutable.take()), _TALLIES_PER_TURN):
+        async for unroutable in paced(list(self.unroutable.take())):
             self.add(unroutable)
-        async for key, messages in PacedItems(list(tallies.items()), _TALLIES_PER_TURN):
+        async for key, messages in paced(list(tallies.items())):
             describe, arguments = key
             if (event := describe(*arguments)) is not None:
                 self.add(replace(event, messages=messages, is_continuous=True))

@@ -16,9 +16,9 @@ from node.base.background.leading import while_leading
 from node.base.background.timing import SLOW_RETRY_S
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.catalog_access import CatalogAccess
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.topics import topic_factor
 from node.store.metadata.read_only import read_only_refusal
 from node.store.metadata.topics.apply import may_raise_replication
@@ -72,7 +72,7 @@ class PendingReplication:
         catalog = self._access.catalog
         due = list[tuple[Topic, int]]()
         has_policies = policies_of(catalog).sets("replication_factor")
-        async for topic in PacedItems(catalog.topics(with_internal=True), MATCHED_PER_TURN):
+        async for topic in paced(catalog.topics(with_internal=True)):
             if read_only_refusal(catalog, topic.number) is not None:
                 continue  # The pending factor in a copy's settings is that of its source.
             by_policy = topic_factor(catalog, topic) if has_policies else 0

@@ -39,7 +39,8 @@ from node.base.records.ingest import (
     ingest_steps,
 )
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.base.work.steps import Steps, in_turns
+from node.base.work.pace import in_turns
+from node.base.work.steps import Steps
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow, WindowTicket

@@ -110,11 +110,6 @@ class BatcherTable:
         if self._prune_at > 4 * len(self._batchers):  # A wide fan-out has raised it.
             self._prune_at = max(_BATCHERS_PRUNED_MIN, self._prune_at // 2)
 
-    def copy_bytes(self, topic: Topic) -> int:
-        """Returns the size of the copies that the topic's next record would have to unpack."""
-        batcher = self._batchers.get((topic.group_ids[0], True))
-        return 0 if batcher is None else batcher.copy_bytes
-
     def full_budget(self, topic: Topic | None) -> Budget | None:
         """Returns a budget that a publisher to the topic has to wait for, if there is one."""
         gate = self._context.produce.queues.gate

@@ -22,8 +22,7 @@ from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request, of_reply
-from node.base.work.runners import PacedItems
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns, paced
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.send_context import SendContext
 from node.partition.commands import (
@@ -54,7 +53,6 @@ from node.v1 import shared_pb2 as pb
 COPIES_MAX = 128
 # This limits the batches besides the largest.
 COPIED_BYTES_MAX = 4 << 20
-_TOPICS_PER_STEP = 32
 _LOADS_PER_STEP = 8
 _CACHED_BYTES_MAX = 64 << 10  # of the latest valid batch
 _fields_of = attrgetter(*Append.__match_args__)  # `replace` copies several times more slowly.
@@ -157,7 +155,7 @@ class GroupAppender:
         batches = request.batches[:]  # Each access to the request would copy a batch.
         copies = []
         targets = enumerate(zip(request.numbers, request.batch_places, strict=True))
-        async for request_index, (number, batch_index) in PacedItems(targets, _TOPICS_PER_STEP):
+        async for request_index, (number, batch_index) in paced(targets):
             topic = self._catalog.topic(number)
             group_id = instance_id(number, host.partition)
             if topic is None or topic.group_ids[0] != group_id:
@@ -206,7 +204,7 @@ class GroupAppender:
         unloaded = [copy for copy in to_load if copy.number not in shared.held]
         if len(unloaded) > _LOADS_PER_STEP:
             # Loading this many yields to the event loop, so the commands must be built again.
-            async for copy in PacedItems(unloaded, _LOADS_PER_STEP):
+            async for copy in paced(unloaded):
                 self._load(shared, copy)
             to_load = self._prepare_parked(host, term, copies)
         for copy in to_load:

@@ -18,7 +18,7 @@ from node.base.background.keyed_tasks import KeyedTasks
 from node.base.records.batches import batch_of
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.log.produce.batcher import ANSWER_MARGIN_S, BATCH_BYTES_MAX, PartitionBatcher
 from node.log.produce.budget import Budget
 from node.log.produce.fan_out_window import FanOutWindow
@@ -32,7 +32,6 @@ _AWAITED_MAX = 100_000
 # A request has only a few different batches with records of this size, so that instances refer to
 # its entry. For smaller records, more Raft rounds would cost more than a second write.
 _LARGE_RECORD_BYTES = 16 << 10
-UNPACKED_BYTES_PER_US = 30  # Most of these bytes are the overhead of records.
 
 _Ready = OrderedDict[PartitionBatcher, None]
 
@@ -92,11 +91,9 @@ class GroupBatcher:
         for batcher in batches:
             if batcher not in unstored:
                 batcher.copies_stored()
-        pace = WorkPace()
         for batcher in unstored:
             batcher.copies_returned()
-            size = sum(copies.size for copies in batches[batcher])
-            await pace.spend(size // UNPACKED_BYTES_PER_US)
+            await pause_if_due()
 
     async def _send(
         self, host_id: int, batches: dict[PartitionBatcher, CopyBatch]

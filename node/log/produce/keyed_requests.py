@@ -126,7 +126,7 @@ class KeyedRequests:
 
     def splitting(self, topic: Topic, batch: bytes | memoryview) -> Steps[list[PartitionShare]]:
         """Divides a batch among the partitions, in steps between which the caller may yield."""
-        yield 0  # Large batches take turns before they are expanded.
+        yield  # Large batches take turns before they are expanded.
         return (
             yield from split_by_partition(
                 batch,

@@ -89,7 +89,6 @@ class BatchingPublisher:
             join_lane=self.groups.join,
         )
         self._batchers = BatcherTable(context, producer_ids, random)
-        self.copy_bytes = self._batchers.copy_bytes
         self._is_stopping = False
         self._withdrawal: asyncio.TimerHandle | None = None
 

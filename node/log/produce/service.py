@@ -20,7 +20,7 @@ from node.base.records.batches import PartitionShare
 from node.base.rpc.call import HOLD_S, Deadline, Send
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.log.produce.batch import ProducedBatch
 from node.log.produce.flow_control import PublishWindow
 from node.log.produce.group_appends import GroupAppender
@@ -35,10 +35,6 @@ from node.v1 import wire_pb2 as wire
 
 # Raises RequestRefused, or returns the checks that remain if they may have to wait.
 Admit = Callable[[ReceivedProduce], Awaitable[None] | None]
-
-# These estimate the work of queueing a forwarded request.
-_REQUEST_US = 100
-_BYTES_PER_US = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +221,6 @@ class ProduceService:
     ) -> None:
         """Queues the requests of a stream, until it ends or is refused."""
         is_forwarded = admit is None
-        pace = WorkPace()
         try:
             async for received in requests:
                 if not is_forwarded and received.leader_term:
@@ -234,7 +229,7 @@ class ProduceService:
                 if is_forwarded:
                     # This stream serves all clients of a node. With one request per iteration of
                     # a busy event loop, it would fall behind them.
-                    await pace.spend(_REQUEST_US + len(received.batch or b"") // _BYTES_PER_US)
+                    await pause_if_due()
                 else:
                     await asyncio.sleep(0)  # The batch is sent before the next one is read.
                 del received  # An idle stream would keep it.

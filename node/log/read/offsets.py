@@ -18,6 +18,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.field_masks import refuse_unknown_fields
+from node.base.work.pace import paced
 from node.partition.offset_bits import range_bits
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
@@ -32,8 +33,6 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
 _SEARCHES_MAX = 64  # So many searches by creation time can be resumed.
-
-_QUERIES_PER_TURN = 1_000
 
 
 class Offsets:
@@ -120,9 +119,7 @@ class Offsets:
         stable_offset = machine.stable_offset
         fetcher = Fetcher()
         local_offset = machine.local_offset if machine.local_offset > first_offset else None
-        for number, query in enumerate(request.queries, 1):
-            if not number % _QUERIES_PER_TURN:
-                await asyncio.sleep(0)
+        async for query in paced(request.queries):
             start = query.start
             end = next_offset if query.include_uncommitted else stable_offset
             match start.WhichOneof("at"):

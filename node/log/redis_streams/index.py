@@ -9,11 +9,11 @@ A *row* of the index describes one batch. A record is *live* unless it was remov
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 
 from cluster.interfaces import EngineReader
+from node.base.work.pace import paced
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, range_bits
 from node.partition.redis_groups.counters import StreamCounts
@@ -28,8 +28,6 @@ from node.v1.command_pb2 import Columns
 
 RowIds = Sequence[int] | PackedRanges
 
-_SEARCHES_PER_TURN = 16
-_IDS_PER_TURN = 1_000
 _GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
 _NEAR_GALLOP = 4  # the factor by which steps grow in a search forward from a known offset
 
@@ -129,15 +127,10 @@ async def offsets_of_ids(store: PartitionStore, ids: Sequence[int]) -> list[int]
     offset_by_id: dict[int, int] = {}
     batch_ids: RowIds = range(0)
     base_offset = 0
-    searches = 0
     fetcher = Fetcher()
     last_id = -1  # of the last record that the current batch still has
-    for entry_id in sorted(set(ids)):
-        if searches == _SEARCHES_PER_TURN or len(offset_by_id) % _IDS_PER_TURN == _IDS_PER_TURN - 1:
-            await asyncio.sleep(0)
-            searches = 0
+    async for entry_id in paced(sorted(set(ids))):
         if entry_id > last_id:
-            searches += 1
             found_offset, row = await fetcher.read(
                 row_from, store, entry_id, base_offset + len(batch_ids)
             )

@@ -29,7 +29,8 @@ from cluster.interfaces import CorruptRow, StorageError
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.fan_out import for_each
-from node.base.work.steps import STEP_US, Steps, in_turns
+from node.base.work.pace import in_turns
+from node.base.work.steps import Steps
 from node.log.tiering import names
 from node.log.tiering.agreement import StoreAgreement
 from node.log.tiering.health import StoreProblems, retry_pause_s
@@ -385,7 +386,7 @@ def _plan_disposal(
     unmarked = dict.fromkeys(unused)
     for count, name in enumerate(files, 1):
         if count % _NAMES_PER_STEP == 0:
-            yield STEP_US
+            yield
         if (tombstone := names.tombstone_of(name)) is None:
             continue
         left_ms = tombstone.since_ms - cutoff_ms
@@ -414,7 +415,7 @@ def _default_grace_end_ms(
             age_ms = 1000 * max(0.0, file.modified_at_s - oldest_at_s)
             ends_ms[tombstone.target] = tombstone.since_ms + min(age_ms, DEFAULT_GRACE_MS)
         if count % _NAMES_PER_STEP == 0:
-            yield STEP_US
+            yield
     return max(ends_ms.values()) if len(ends_ms) == len(unused) else None
 
 
@@ -437,7 +438,7 @@ def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[lis
     for count, segment in enumerate(store.remote_segments(), 1):
         used.add(segment.name)
         if count % _DESCRIPTORS_PER_STEP == 0:
-            yield STEP_US
+            yield
             led.require_current()  # A deleted replica would seem to have no more descriptors.
     for count, name in enumerate(files, 1):
         if name not in used and (upload := names.upload_of(name)):
@@ -447,7 +448,7 @@ def unused_objects(led: LedPartition, files: Collection[str]) -> Steps[tuple[lis
             elif is_decided or upload.term < led.term:
                 unused.append(name)
         if count % _NAMES_PER_STEP == 0:
-            yield STEP_US
+            yield
     return unused, foreign
 
 

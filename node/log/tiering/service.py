@@ -23,7 +23,7 @@ from cluster.tasks import TaskGroup
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import every, retry
 from node.base.counters import NodeCounters
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.tiering.agreement import NO_STORE, StoreAgreement
 from node.log.tiering.collector import ObjectCollector, ObjectDeleter
 from node.log.tiering.health import DamagedObjects, StoreProblems, retry_pause_s
@@ -48,7 +48,6 @@ CHECK_OWNERSHIP = peer_method("tiering.check", Empty, Empty)
 RECHECK_DAMAGE_S = 60.0
 _FAILED_RECHECKS_MAX = 16  # in one round
 _REPORTED_OBJECTS_MAX = 16
-_PARTITIONS_PER_YIELD = 64
 # Each of these names a background task, and the problem that the task reports.
 _READING = "reading"
 _OWNING = "owning"
@@ -247,7 +246,7 @@ class TieringService:
                 was_in_use = self._agreement.is_in_use
                 self._duties.start(_READING, self._check_store)
             self._follow_ownership()
-            async for watch in PacedItems(self._tiered, _PARTITIONS_PER_YIELD):
+            async for watch in paced(self._tiered):
                 if watch.led.is_current:
                     self._check_partition(watch)
 
@@ -262,7 +261,7 @@ class TieringService:
         led = {}
         tiered = []
         partitions = [local for local in self._replicas.led() if local.store.can_offload]
-        async for local in PacedItems(partitions, _PARTITIONS_PER_YIELD):
+        async for local in paced(partitions):
             if not local.store.leader_term or (limits := self._limits_of(local)) is None:
                 continue
             has_local_limit = any(limits)

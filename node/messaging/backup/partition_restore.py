@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from cluster.api import Cluster
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.copying.bulk import BulkWriter
 from node.log.copying.importer import (
     CommandWriter,
@@ -43,7 +43,6 @@ from quorumq.channel import M
 _BACKLOG_MAX = 256
 _BACKLOG_PAUSES_MAX = 30
 _BACKLOG_PAUSE_S = 0.05
-_TOPICS_PER_STEP = 8
 
 
 class PartitionRestore:
@@ -98,7 +97,7 @@ class PartitionRestore:
         bulk = BulkWriter(self._router, writer, host)
         missing = []
         try:
-            async for instance in PacedItems(request.instances, _TOPICS_PER_STEP):
+            async for instance in paced(request.instances):
                 if instance.state and await self._import_unloaded(bulk, host, instance):
                     continue
                 if not _is_imported(store, instance.number):

@@ -8,7 +8,6 @@ the caller asks again for the rest.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -18,7 +17,7 @@ from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced, pause_if_due
 from node.messaging.backup.captures import (
     BATCHES_MAX,
     PAGE_BYTES,
@@ -47,8 +46,6 @@ from node.v1 import backup_pb2 as pb
 
 TOPICS_MAX = 2_000  # in one request or response
 SMALL_BYTES_MAX = 256 << 10  # A larger instance is captured like any partition.
-_TOPICS_PER_STEP = 16
-_BATCHES_PER_STEP = 100
 _TOPICS_PER_SIZE_CHECK = 100  # Each check measures the whole response.
 
 
@@ -68,7 +65,7 @@ class SharedExporter:
         await self._access.current(Deadline.of(call))
         response = pb.ListSharedTopicsResponse(next_topic=self._catalog.numbers.next_topic)
         numbers = list(islice(self._catalog.shared.numbers(request.after), TOPICS_MAX))
-        async for count, number in PacedItems(enumerate(numbers, 1), _TOPICS_PER_STEP):
+        async for count, number in paced(enumerate(numbers, 1)):
             if (topic := self._catalog.topic(number)) is not None:
                 response.topics.add(
                     number=number,
@@ -95,7 +92,7 @@ class SharedExporter:
         catalog = self._catalog
         response = pb.ExportTopicsResponse()
         size = 0
-        async for key in PacedItems(keys, _TOPICS_PER_STEP):
+        async for key in paced(keys):
             if isinstance(key, int):
                 topic = catalog.topic(key)
             else:
@@ -163,7 +160,7 @@ class SharedExporter:
         """Adds the small instances to the response, and lists the others in `large`."""
         pack = pb.BackupInstances()
         size = 0
-        async for number in PacedItems(request.numbers, _TOPICS_PER_STEP):
+        async for number in paced(request.numbers):
             response.count += 1
             instance = None
             with suppress(CorruptRow):  # Reading it as a partition will have it repaired.
@@ -258,8 +255,7 @@ async def _live_batches(
                 _add_missing(page, machine, offset, row.base_offset)
                 add_batch(page, row, _batch(machine, index, row), row_columns(row))
                 offset = row.next_offset
-                if len(page.batches) % _BATCHES_PER_STEP == 0:
-                    await asyncio.sleep(0)
+                await pause_if_due()
         _add_missing(page, machine, offset, end)
     return page if len(page.batches) <= BATCHES_MAX else None
 

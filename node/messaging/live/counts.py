@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cluster.api import Cluster, peer_method
-from node.base.filters.globs import compile_pattern, match_cost_us
+from node.base.filters.globs import compile_pattern
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import PacedWork
-from node.base.work.steps import STEP_US, Steps, mapped
+from node.base.work.budget import WorkBudget
+from node.base.work.steps import Steps, mapped
 from node.messaging.live.model import Space, SpaceKind
 from node.messaging.live.service import LiveFanOut
 from node.v1 import live_pb2 as pb
@@ -24,7 +24,7 @@ _ANSWER_TIMEOUT_S = 2.0
 class SubscriptionCounts:
     """Asks each node that is alive. One that does not answer counts as having no subscribers."""
 
-    def __init__(self, cluster: Cluster, live: LiveFanOut, work: PacedWork) -> None:
+    def __init__(self, cluster: Cluster, live: LiveFanOut, work: WorkBudget) -> None:
         self._cluster = cluster
         self._live = live
         self._work = work
@@ -55,7 +55,7 @@ class SubscriptionCounts:
                 if answer.is_too_large:
                     text = f"the names on one node exceed {NAMES_BYTES_MAX} bytes"
                     raise RequestRefused("QUOTA", text, retriable=False)
-                await self._work.run(mapped(add, zip(answer.names, answer.counts, strict=True), 1))
+                await self._work.run(mapped(add, zip(answer.names, answer.counts, strict=True)))
 
         await ask_each([cluster.node_id, *filter(cluster.is_alive, cluster.peers)], ask)
         return totals
@@ -64,7 +64,7 @@ class SubscriptionCounts:
         return await self._work.run(self._counting(request))
 
     def _counting(self, request: pb.LiveCensusRequest) -> Steps[pb.LiveCensusResponse]:
-        """Counts this node's subscriptions. It yields its cost in microseconds, for pacing."""
+        """Counts this node's subscriptions."""
         response = pb.LiveCensusResponse()
         subscribers = self._live.subscribers(Space(SpaceKind(request.kind), request.namespace))
         if subscribers is None:
@@ -74,7 +74,6 @@ class SubscriptionCounts:
         glob = b"*" if is_named else request.glob.encode("latin-1")
         matches = compile_pattern(glob).fullmatch
         size = 0
-        spent_us = 0
         names = dict.fromkeys(request.only.names) if is_named else list(table)
         for name in names:
             subscriptions = table.get(name)
@@ -84,8 +83,5 @@ class SubscriptionCounts:
                     return pb.LiveCensusResponse(is_too_large=True)
                 response.names.append(name)
                 response.counts.append(len(subscriptions))
-            spent_us += 1 + match_cost_us(len(glob), len(name))
-            if spent_us >= STEP_US:
-                yield spent_us
-                spent_us = 0
+            yield
         return response

@@ -41,7 +41,6 @@ class LiveMessage:
     topic: str
     data: bytes
     derived: Any = None  # a cache for subscribers, so that `data` is parsed or encoded once
-    spent_us: int = 0  # Subscribers add the cost of their work, by which delivery is paced.
     # Called with the namespace and the topic if no node has a subscriber.
     on_unmatched: Callable[[str, str], None] | None = None
     candidate_nodes: int = 1  # the number of nodes that may still have a subscriber

@@ -22,7 +22,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import QUICK_RETRY_S, poll_until, retry, wait_at_most
 from node.base.counters import NodeCounters
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.messaging.live.forwarding import (
     ATTEMPT_S,
     FORWARD,
@@ -51,7 +51,7 @@ class LiveFanOut:
     most once. They are lost only if a node is silent for seconds, or `has_room` is ignored."""
 
     def __init__(
-        self, cluster: Cluster, work: PacedWork, counters: NodeCounters, tasks: TaskGroup
+        self, cluster: Cluster, work: WorkBudget, counters: NodeCounters, tasks: TaskGroup
     ) -> None:
         self.counters = counters
         self.load = cluster.load

@@ -1,18 +1,17 @@
 """Matches live messages to this node's subscribers in one space, and delivers them in order.
 
-model.py defines these terms. The generators yield their estimated cost in microseconds, so that
-`PacedWork` can spread a large fan-out over iterations of the event loop.
+model.py defines these terms. The generators yield after each delivery, so that a WorkBudget can
+spread a large fan-out over iterations of the event loop.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 from itertools import chain
 
 from node.base.filters.globs import GlobSet
 from node.base.filters.topic_filters import FilterTrie
-from node.base.work.steps import STEP_US, Steps
+from node.base.work.steps import Steps
 from node.messaging.live.model import (
     Counted,
     LiveMessage,
@@ -21,9 +20,7 @@ from node.messaging.live.model import (
     Subscriber,
 )
 
-_STEP_US = 100
-_DELIVERY_US = 10
-_COPIED_BYTES_PER_US = 500
+_MATCHES_PER_STEP = 1_000
 _MESSAGE_OVERHEAD_BYTES = 300
 
 Subscriptions = dict[LiveSubscription, None]
@@ -74,7 +71,7 @@ class SpaceSubscribers:
         self.waiting_bytes += size_of(message)
         return len(self._waiting) == 1
 
-    def delivering(self) -> Iterator[int]:
+    def delivering(self) -> Steps[None]:
         """Delivers the waiting messages, and those that are added meanwhile."""
         has_more = True
         while has_more:
@@ -100,7 +97,7 @@ class SpaceSubscribers:
                 and subscription.active_since <= published_at
             ):
                 subscription.on_gap()
-            yield _DELIVERY_US
+            yield
 
     def _matching(self, topic: str) -> Steps[list[LiveSubscription]]:
         matched = list(self.by_topic.get(topic, ()))
@@ -116,19 +113,13 @@ class SpaceSubscribers:
         by_subscriber: dict[Subscriber, list[LiveSubscription]] = {}
         for number, subscription in enumerate(matched, start=1):
             by_subscriber.setdefault(subscription.subscriber, []).append(subscription)
-            if not number % STEP_US:
-                yield STEP_US
+            if not number % _MATCHES_PER_STEP:
+                yield
         count = 0
-        each_us = _DELIVERY_US + len(message.data) // _COPIED_BYTES_PER_US
         for subscriber, matches in by_subscriber.items():
             if active := [one for one in matches if one.is_active]:
                 count += subscriber.deliver_live(message, active)
-            message.spent_us += each_us * len(matches)
-            if message.spent_us >= _STEP_US:
-                yield message.spent_us
-                message.spent_us = 0
-        if message.spent_us:
-            yield message.spent_us
+            yield
         return count
 
 

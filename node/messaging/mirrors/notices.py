@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Iterator
 from itertools import islice
 
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.mirrors.progress import LISTED_MAX
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.mirrors.model import (
@@ -23,7 +23,6 @@ from quorumq.v1 import mirrors_pb2 as pb
 
 # These limits bound the work for one status.
 _SHARED_TOPICS_MAX = 2_000
-_SHARED_TOPICS_PER_STEP = 100
 _LOGINS_MAX = 100
 _KEPT_TOPICS_MAX = 10 * LISTED_MAX
 
@@ -54,7 +53,7 @@ async def _find_read_only_subject(catalog: TopicCatalog, row: StoredMirror) -> s
         if is_read_only(topic):
             return f"topic {topic.name}"
     numbers = list(islice(catalog.shared.numbers(0), _SHARED_TOPICS_MAX + 1))
-    async for number in PacedItems(numbers[:_SHARED_TOPICS_MAX], _SHARED_TOPICS_PER_STEP):
+    async for number in paced(numbers[:_SHARED_TOPICS_MAX]):
         shared = catalog.topic(number)
         if shared is not None and is_read_only(shared):
             return f"topic {shared.name}"

@@ -20,7 +20,7 @@ from cluster import features
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each, for_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.messaging.mirrors.context import OWN_STAMP, MirrorContext, MirrorWriter
 from node.messaging.mirrors.places import CopiedPlaces
@@ -36,7 +36,6 @@ from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorPromotion
 
 _TOPICS_PER_STEP = 256
 _SHARED_TOPICS_PER_STEP = 32
-_LOADS_PER_STEP = 16
 _AT_ONCE = 64
 _ID = re.compile(r"\b[ts][0-9a-f]+-[0-9a-f]{12}\b")  # the id of a topic or a subscription
 
@@ -105,7 +104,7 @@ class Promoter:
         if (theirs.namespaces, theirs.pattern) == (own.namespaces, own.pattern):
             return True
         handed = selection_of(outgoing.config)
-        async for number in PacedItems(self._context.copies(row.number), _TOPICS_PER_STEP):
+        async for number in paced(self._context.copies(row.number)):
             topic = self._catalog.topic(number)
             # The copy is tested as the ordinary topic that it is about to become.
             if topic is not None and handed.has_topic(replace(topic, mirror=0)):
@@ -173,7 +172,7 @@ class Promoter:
         """Returns the group's topics that have an open transaction with a commit decision."""
         awake = list(host.store.awake) if isinstance(host.store, SharedStore) else [host.topic]
         numbers = []
-        async for number in PacedItems(awake, _LOADS_PER_STEP):
+        async for number in paced(awake):
             topic = self._catalog.topic(number)
             if topic is not None and topic.mirror == step.mirror and not topic.kept_until_ms:
                 machine = self._replica_of_topic(host, number).store.machine

@@ -38,9 +38,6 @@ _CORRELATION_ID = "correlation-id"
 _SPECIAL_NAMES = frozenset((_CONTENT_TYPE, _REPLY_TO, _CORRELATION_ID, GROUP_HEADER, "JMSReplyTo"))
 _NOT_IN_TOPICS = re.compile("[+#\0]")
 _ORIGIN_LENGTH_MAX = 1_000  # No client id is as long.
-# The estimated costs of converting a message and a user property, in microseconds.
-_MESSAGE_US = 10
-_PROPERTY_US = 4
 _DOUBLE = struct.Struct(">d")
 _NON_MQTT_DETAILS = MqttRecordDetails(qos=1)
 
@@ -60,11 +57,6 @@ class MqttMessage(NamedTuple):
     correlation_data: bytes | None = None
     user_properties: tuple[tuple[str, str], ...] = ()
     subscription_ids: tuple[int, ...] = ()
-
-    @property
-    def conversion_us(self) -> int:
-        """Estimates the cost of converting it to or from a record."""
-        return _MESSAGE_US + _PROPERTY_US * len(self.user_properties)
 
     def has_expired(self, now_ms: int) -> bool:
         return 0 < self.expires_at_ms <= now_ms
@@ -226,6 +218,5 @@ def live_message(live: LiveMessage) -> MqttMessage:
     """Parses the message once for all subscribers of a node."""
     if live.derived is None:
         live.derived = message_of(pb.Record.FromString(live.data))
-        live.spent_us += live.derived.conversion_us
     message: MqttMessage = live.derived
     return message

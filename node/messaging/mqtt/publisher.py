@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import NotQuick
+from node.base.work.budget import NotQuick
 from node.log.produce.fan_out_window import is_wide
 from node.log.produce.flow_control import REQUEST_BYTES
 from node.log.produce.send_queues import draining, no_room

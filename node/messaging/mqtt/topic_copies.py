@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.base.rpc.call import Deadline
-from node.base.work.runners import NotQuick
+from node.base.work.budget import NotQuick
 from node.messaging.mqtt.message import MqttMessage, record_of
 from node.messaging.mqtt.retained.service import RetainedMessages, topic_route
 from node.messaging.routing.copies import RoutedMessage

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.targets import TargetFinder
 from node.messaging.policies.advice import target_warning
 from node.messaging.policies.estimate import Estimate
@@ -80,7 +80,7 @@ class ArrivalEstimator:
         listing_deadline = Deadline(deadline.left_s() / 2)  # The other half is for the leaders.
         unexamined_topics = count
         shared_questions = 0
-        async for number in PacedItems(numbers, matching.MATCHED_PER_TURN):
+        async for number in paced(numbers):
             if shared_questions >= SHARED_QUESTIONS_MAX or not listing_deadline.left_s():
                 break
             unexamined_topics -= 1
@@ -98,7 +98,7 @@ class ArrivalEstimator:
         """Returns what is lost if the subscriptions that a drain has kept from expiring do so."""
         catalog = self._catalog
         estimate = self._begin()
-        async for row in PacedItems(map(catalog.subscription, numbers), matching.MATCHED_PER_TURN):
+        async for row in paced(map(catalog.subscription, numbers)):
             topic = None if row is None else catalog.topic(row.topic)
             if row is None or topic is None:
                 continue
@@ -115,7 +115,7 @@ class ArrivalEstimator:
         """Returns what would be removed here, although the source would keep it, if nobody consumed
         the messages. Length limits remove nothing, because a drain waits for room."""
         estimate = self._begin()
-        async for backlog in PacedItems(backlogs, matching.MATCHED_PER_TURN):
+        async for backlog in paced(backlogs):
             resource = pb.ResourceImpact(queue=backlog.name, is_partial=not backlog.messages)
             is_dead_lettered = await self._add_limits(estimate, resource, namespace, backlog)
             if not resource.settings:

@@ -1,7 +1,6 @@
 """Finds the stored messages that new limits remove from a queue in one partition.
 
-Messages that consumers hold count too, because they return to the queue at a restart. The methods
-that return `Steps` yield the estimated microseconds of their work.
+Messages that consumers hold count too, because they return to the queue at a restart.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from node.base.records.batches import records_of
 from node.base.records.compression import COMPRESSED
 from node.base.records.headers import with_headers
 from node.base.records.ingest import FEATURES
-from node.base.work.budget import BATCH_US, BYTES_PER_US, ROW_US, STORED_BATCH_US
 from node.base.work.steps import Steps, slices
 from node.delivery.dead_letters.conversion import death_reason
 from node.delivery.dead_letters.reading import next_batch
@@ -43,9 +41,8 @@ _READY = ""  # in place of the setting that removes a message
 _OWN_ATTRIBUTES = FEATURES["delay"] | FEATURES["ttl"] | FEATURES["priority"]
 _BATCHES_PER_STEP = 256
 _RECORDS_PER_STEP = 1_000
-# A distinct letter is charged for its routing and its transfer, which bounds the size of an answer.
-_LETTER_US = 50
-_LETTER_BYTES_PER_US = 4
+_LETTERS_BYTES_MAX = 4 << 20  # This bounds the size of an answer.
+_LETTER_OVERHEAD_BYTES = 200
 
 
 class Messages(NamedTuple):
@@ -71,13 +68,14 @@ class BacklogScan:
 
     def __post_init__(self) -> None:
         self._store = self.local.store
+        self._letters_bytes = 0
         self._now_ms = self._store.stamp().wall_time_ms
 
     def find_removed(self, end: int) -> Steps[None]:
         """Fills `removed` from the messages below an offset, by the setting that removes them."""
         ready: list[Messages] = []
         for batch in self._batches(end):
-            yield BATCH_US
+            yield
             for setting, messages in (yield from self._classify(batch)):
                 (ready if setting == _READY else self.removed[setting]).append(messages)
         ready.sort(key=lambda messages: -messages.priority)  # The head of the queue is first.
@@ -88,7 +86,10 @@ class BacklogScan:
         reason = DEATH_REASON_EXPIRED if setting in EXPIRIES else DEATH_REASON_MAXLEN
         for messages in self.removed[setting]:
             for record in (yield from self._read(messages)):
-                yield self._add_letter(record, reason)
+                self._add_letter(record, reason)
+                if self._letters_bytes > _LETTERS_BYTES_MAX:
+                    return
+                yield
 
     def list_waiting(self) -> Steps[None]:
         """Adds the dead letters that still wait for their target to `letters`."""
@@ -98,8 +99,10 @@ class BacklogScan:
             numbers = range(batch[-1].number + 1, numbers.stop)
             for letter in batch:
                 record = with_headers(letter.data, letter.row.headers)
-                yield STORED_BATCH_US + len(letter.data) // BYTES_PER_US
-                yield self._add_letter(record, death_reason(letter.row, self.settings))
+                self._add_letter(record, death_reason(letter.row, self.settings))
+                if self._letters_bytes > _LETTERS_BYTES_MAX:
+                    return
+                yield
 
     def _batches(self, end: int) -> Iterator[RecordRow]:
         offset = self.queue.done_below
@@ -123,7 +126,7 @@ class BacklogScan:
         for indexes in slices(list(offsets_of(0, bits)), _RECORDS_PER_STEP):
             for index, setting, priority in self._states(batch, columns, list(indexes)):
                 groups[setting, priority].append(index)
-            yield ROW_US * len(indexes)
+            yield
         return [
             (setting, Messages(batch, bits_at(group, batch.record_count), priority))
             for (setting, priority), group in groups.items()
@@ -157,7 +160,7 @@ class BacklogScan:
         room_bytes = inf if limits.length_bytes_max is None else limits.length_bytes_max
         needs_sizes = room_bytes < inf and (yield from _bytes_at_most(ready)) > room_bytes
         for messages in reversed(ready):
-            yield ROW_US
+            yield
             count = messages.bits.bit_count()
             kept = 0 if room_bytes < 0 else int(min(count, room))
             if kept and needs_sizes:
@@ -173,26 +176,24 @@ class BacklogScan:
 
     def _read(self, messages: Messages) -> Steps[list[Record]]:
         encoded = records_of(self._store.batch(messages.batch))
-        yield STORED_BATCH_US + sum(map(len, encoded)) // BYTES_PER_US
+        yield
         records = []
         for index in offsets_of(0, messages.bits):
             if index < len(encoded):  # Otherwise it was consumed and compacted meanwhile.
                 records.append(Record.FromString(encoded[index]))
-            yield ROW_US
+            yield
         return records
 
-    def _add_letter(self, record: Record, reason: DeathReason) -> int:
-        """Returns the cost. No exchange or filter reads a body, so that is left out."""
+    def _add_letter(self, record: Record, reason: DeathReason) -> None:
+        """No exchange or filter reads a body, so that is left out."""
         body_bytes = len(record.value)
         record.ClearField("value")
         data = record.SerializeToString()
-        cost_us = ROW_US
         if (letters := self.letters.get((data, reason))) is None:
             letters = self.letters[data, reason] = ExpectedLetters(record=data, reason=reason)
-            cost_us += _LETTER_US + len(data) // _LETTER_BYTES_PER_US
+            self._letters_bytes += _LETTER_OVERHEAD_BYTES + len(data)
         letters.count += 1
         letters.body_bytes += body_bytes
-        return cost_us
 
 
 def _bytes_at_most(ready: list[Messages]) -> Steps[float]:
@@ -200,5 +201,5 @@ def _bytes_at_most(ready: list[Messages]) -> Steps[float]:
     total = 0.0
     for messages in ready:
         total += inf if row_features(messages.batch) & COMPRESSED else row_bytes(messages.batch)
-        yield ROW_US
+        yield
     return total

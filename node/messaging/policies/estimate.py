@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from node.base.impact_text import add_up
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.targets import TargetFinder, address_of, subscription_id_of
 from node.messaging.policies import losses
 from node.messaging.policies.advice import subscriptions_at, target_warning, untiered_warning
@@ -30,7 +30,7 @@ from node.store.metadata.policies.exemptions import (
     topic_warnings,
     type_warnings,
 )
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet, Subject, policies_of
+from node.store.metadata.policies.matching import PolicySet, Subject, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, RETENTION_FIELDS, Settings
 from node.store.metadata.policies.queues import (
     exclusive_values,
@@ -136,7 +136,7 @@ class Estimate:
         if planned is None or (topic.is_hidden and not self.is_passive):
             return
         self._add_topic(topic, planned)
-        async for row in PacedItems(self.present.queues_of(topic.number), MATCHED_PER_TURN):
+        async for row in paced(self.present.queues_of(topic.number)):
             if planned_row := self.after.subscription(row.number):
                 self._add_queue(topic, row, planned_row)
 
@@ -208,7 +208,7 @@ class Estimate:
         finder = TargetFinder(self.after)
         return [
             (topic, row)
-            async for topic, row in PacedItems(self._senders, MATCHED_PER_TURN)
+            async for topic, row in paced(self._senders)
             if not self._narrowed.isdisjoint(finder.targets_of(row))
         ]
 

@@ -18,7 +18,8 @@ from node.base.impact_text import described_loss
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems, PacedWork
+from node.base.work.budget import WorkBudget
+from node.base.work.pace import paced
 from node.delivery.dead_letters.check import DeadLetterCheck
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.messaging.policies import losses
@@ -30,7 +31,7 @@ from node.messaging.queues.service import NamedQueues
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.planned import PlannedCatalog
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet, policies_of
+from node.store.metadata.policies.matching import PolicySet, policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS
 from node.store.metadata.policies.queues import (
     settings_with_policies,
@@ -48,7 +49,6 @@ from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
 
 SHARED_QUESTIONS_MAX = 1_000
-_ANSWERS_PER_TURN = 500
 # Full queues in a loop can displace each other's messages one by one. After this many rounds of
 # questions, they are taken to lose all.
 _EXACT_ROUNDS = 4
@@ -65,7 +65,7 @@ class ImpactEstimator:
         queues: NamedQueues,
         find_queue: FindQueue,
         dead_letter_check: DeadLetterCheck,
-        work: PacedWork,
+        work: WorkBudget,
     ) -> None:
         self._router = router
         self._catalog = router.catalog
@@ -87,7 +87,7 @@ class ImpactEstimator:
         estimate = Estimate(catalog, catalog, planned, now_ms)
         rows = filter(None, planned.planned_subscriptions.values())
         altered = {*planned.planned_topics, *(row.topic for row in rows)}
-        async for number in PacedItems(sorted(altered), MATCHED_PER_TURN):
+        async for number in paced(sorted(altered)):
             if topic := catalog.topic(number):
                 await estimate.add_with_queues(topic)
         listing_deadline = Deadline(deadline.left_s() / 2)
@@ -139,10 +139,10 @@ class ImpactEstimator:
             if topic.number not in examined:
                 await estimate.add_with_queues(topic)
         names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
-        async for name in PacedItems((*PREDECLARED, *names), MATCHED_PER_TURN):
+        async for name in paced((*PREDECLARED, *names)):
             estimate.add_exchange(namespace, name)
         described = await self._queues.describe_exclusive(namespace) if changes_policies else []
-        async for target, info in PacedItems(described, MATCHED_PER_TURN):
+        async for target, info in paced(described):
             if subject := target.subject(catalog, info.config):
                 estimate.add_exclusive_queue(subject, info)
 
@@ -178,7 +178,7 @@ class ImpactEstimator:
             forecasts = [forecast for _, forecast in answers.values() if forecast.stored_bytes]
             pending = await _make_room(estimate, forecasts, empties=rounds > _EXACT_ROUNDS)
             pending += await _make_room_in_topics(estimate, forecasts)
-        async for (key, _), (answer, forecast) in PacedItems(answers.items(), _ANSWERS_PER_TURN):
+        async for (key, _), (answer, forecast) in paced(answers.items()):
             estimate.add_answer(key, answer)
             if forecast.is_endangered:
                 estimate.endangered.add(key)
@@ -237,11 +237,11 @@ async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: 
     to 0 with `empties`. Returns the keys of the questions that have changed."""
     counts = Counter[int]()
     sizes = Counter[int]()
-    async for forecast in PacedItems(forecasts, MATCHED_PER_TURN):
+    async for forecast in paced(forecasts):
         counts.update(forecast.arrivals)
         sizes.update(forecast.arriving_bytes)
     changed = set()
-    async for number in PacedItems(counts, MATCHED_PER_TURN):
+    async for number in paced(counts):
         row = estimate.present.subscription(number) and estimate.after.subscription(number)
         topic = row and estimate.after.topic(row.topic)
         rules = row and settings_with_policies(estimate.after, row).rules
@@ -263,10 +263,10 @@ async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: 
 async def _make_room_in_topics(estimate: Estimate, forecasts: list[Forecast]) -> list[str]:
     """Works like `_make_room`, for the topics whose retention limits their size."""
     sizes = Counter[int]()
-    async for forecast in PacedItems(forecasts, MATCHED_PER_TURN):
+    async for forecast in paced(forecasts):
         sizes.update(forecast.stored_bytes)
     changed = []
-    async for number in PacedItems(sorted(sizes), MATCHED_PER_TURN):
+    async for number in paced(sorted(sizes)):
         topic = estimate.present.topic(number) and estimate.after.topic(number)
         if not (topic and (limit := effective_settings(estimate.after, topic).retention_bytes)):
             continue

@@ -13,7 +13,8 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedWork, WorkPace
+from node.base.work.budget import WorkBudget
+from node.base.work.pace import pause_if_due
 from node.delivery.dead_letters.conversion import dead_letter
 from node.delivery.dead_letters.routes import RoutePlan
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE, TargetFinder
@@ -35,8 +36,6 @@ from node.v1.policies_pb2 import ExpectedLetters
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
-_LETTER_US = 100
-_SETTINGS_US = 100  # to examine a topic or a queue
 _UNKNOWN_BYTES = 1 << 53  # more than any limit
 _ADDED_BYTES_MAX = 1_024  # for the headers and the framing of a stored dead letter
 _IN_MEMORY = "an exclusive or temporary queue"
@@ -69,14 +68,13 @@ class _Receivers:
 class PlannedRouting:
     """Implements `LetterRouter` for a planned catalog. Its methods may raise RequestRefused."""
 
-    def __init__(self, catalog: PlannedCatalog, work: PacedWork) -> None:
+    def __init__(self, catalog: PlannedCatalog, work: WorkBudget) -> None:
         self.work = work
         self._catalog = catalog
         self._queues = QueueDirectory(catalog)
         self._transient = TransientDirectory(catalog)
         self._router = ExchangeRouter(catalog, self._queues, self._transient, work)
         self._unevaluated: dict[tuple[int, bool, float], set[str]] = {}  # for `_add_topic`
-        self._pace = WorkPace()
 
     async def route_letter(
         self, namespace: str, exchange: str, keys: tuple[str, ...], record: Record
@@ -175,7 +173,7 @@ class PlannedRouting:
     ) -> _Receivers | None:
         """Turns the record into a dead letter. Returns its receivers, which are empty if it waits
         for one, or None if it is dropped."""
-        await self._pace.spend(_LETTER_US)
+        await pause_if_due()
         catalog = self._catalog
         settings = settings_with_policies(catalog, source)
         rules = settings.rules
@@ -207,7 +205,7 @@ class PlannedRouting:
     async def _add_topic(self, receivers: _Receivers, topic: Topic, *, is_accepted: bool) -> None:
         key = topic.number, is_accepted, receivers.lifetime_ms
         if key not in self._unevaluated:
-            await self._pace.spend(_SETTINGS_US * (1 + len(self._catalog.queues_of(topic.number))))
+            await pause_if_due()
             self._unevaluated[key] = unevaluated_settings(
                 self._catalog, topic, is_accepted=is_accepted, lifetime_ms=receivers.lifetime_ms
             )

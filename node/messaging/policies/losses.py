@@ -7,7 +7,7 @@ that become stricter. Each result names the settings that would remove something
 from __future__ import annotations
 
 from cluster.interfaces import CorruptEntry, CorruptRow
-from node.base.work.runners import WorkPace
+from node.base.work import pace
 from node.base.work.steps import Steps
 from node.delivery.dead_letters.owed import list_owed_queues
 from node.messaging.policies.backlog import DEADLINE, EXPIRIES, TTL, BacklogScan
@@ -24,8 +24,8 @@ from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 
 LENGTHS = ("length_max", "length_bytes_max")
-# The estimated work for finding a partition's removed messages, and again for reading them.
-WORK_US_MAX = 1_000_000
+# The time for finding a partition's removed messages, and again for reading them.
+WORK_NS_MAX = 1_000_000_000
 
 
 def topic_losses(
@@ -145,14 +145,15 @@ def _list_letters(scan: BacklogScan, request: PartitionImpactRequest) -> Steps[N
 
 async def _completes(steps: Steps[None]) -> bool:
     """Returns False if the work is too much, or needs records that this node cannot read now."""
-    pace = WorkPace()
-    left_us = WORK_US_MAX
+    left_ns = WORK_NS_MAX
+    began_ns = pace.clock_ns()
     try:
-        for cost_us in steps:
-            left_us -= cost_us
-            if left_us < 0:
+        for _ in steps:
+            left_ns -= pace.clock_ns() - began_ns
+            if left_ns < 0:
                 return False
-            await pace.spend(cost_us)
+            await pace.pause_if_due()
+            began_ns = pace.clock_ns()
     except (CorruptRow, CorruptEntry):  # They are offloaded, or have just been consumed.
         return False
     return True

@@ -7,10 +7,10 @@ they were stored.
 from __future__ import annotations
 
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
 from node.store.metadata.policies.earlier_ttls import keeps_history
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, PolicySet
+from node.store.metadata.policies.matching import PolicySet
 from node.store.metadata.policies.subjects import queue_subject
 from node.store.metadata.topics.tables import TopicTables
 from quorumq.v1.policies_pb2 import Policy
@@ -39,7 +39,7 @@ async def ttl_successors(
         async for topic in scan(catalog, former.namespace):
             if not deadline.left_s():
                 return list(candidates.values())
-            async for row in PacedItems(catalog.queues_of(topic.number), MATCHED_PER_TURN):
+            async for row in paced(catalog.queues_of(topic.number)):
                 subject = queue_subject(catalog, row)
                 # A match is a pair of the ordinary policy and the operator policy.
                 successor = after.matching(subject)[former.is_operator]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import partial
 
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.listing import Scan
 from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import Topic
@@ -14,7 +14,7 @@ from node.store.metadata.topics.tables import TopicTables
 
 async def dedicated_topics(catalog: TopicTables, namespace: str) -> AsyncIterator[Topic]:
     topics = sorted(catalog.topics_in(namespace), key=lambda topic: topic.name)
-    async for topic in PacedItems(topics, MATCHED_PER_TURN):
+    async for topic in paced(topics):
         yield topic
 
 

@@ -19,7 +19,7 @@ from cluster.api import OF_ONE_GROUP, Cluster, NotLeader, peer_method
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems, WorkPace
+from node.base.work.pace import paced, pause_if_due
 from node.base.work.steps import slices
 from node.delivery.queue.leader.activity import parked_activity
 from node.delivery.queue.leader.registry import DispatcherRegistry
@@ -28,7 +28,6 @@ from node.messaging.queues.replicated.views import leader_counts, stored_counts
 from node.messaging.queues.streams.views import StreamViews, stream_counts
 from node.partition.queues.queue import Queue
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.read_only import read_only_refusal, stored_id
 from node.store.metadata.shared.model import topic_of_instance
 from node.store.replica.local import LocalReplica
@@ -41,7 +40,6 @@ _IDLE_COUNTS = peer_method("queue.count_idle", IdleCountsRequest, IdleCountsResp
 _PARTITIONS_PER_REQUEST = 250
 _ELECTION_S = 2.0
 _RETRY_S = 0.1
-_COUNT_US = 200  # the estimated work for one partition
 
 _Answers = Mapping[tuple[int, str], QueueInfo]  # by group id and subscription id
 
@@ -82,10 +80,7 @@ class QueueCounter:
             infos[queue] = await queue.count(call, deadline, renew=False)
 
         await ask_all([queue for queue, info in infos.items() if info is None], count_alone)
-        return [
-            infos.get(queue) or queue.settings()
-            async for queue in PacedItems(queues, MATCHED_PER_TURN)
-        ]
+        return [infos.get(queue) or queue.settings() async for queue in paced(queues)]
 
     def has_leaders(self, queue: ReplicatedQueue) -> bool:
         return all(map(self.router.reaches_leader, self._group_ids(queue)))
@@ -98,12 +93,10 @@ class QueueCounter:
         self, queues: Sequence[ReplicatedQueue], readers: Counter[str] | None, deadline: Deadline
     ) -> dict[ReplicatedQueue, QueueInfo | None]:
         """Returns the queues whose leaders have all answered, with None for those not idle."""
-        group_ids = {
-            queue: self._group_ids(queue) async for queue in PacedItems(queues, MATCHED_PER_TURN)
-        }
+        group_ids = {queue: self._group_ids(queue) async for queue in paced(queues)}
         answers = await self._ask_leaders(group_ids, deadline)
         infos = {}
-        async for queue in PacedItems(queues, MATCHED_PER_TURN):
+        async for queue in paced(queues):
             keys = [(group_id, queue.subscription_id) for group_id in group_ids[queue]]
             if all(key in answers for key in keys):
                 infos[queue] = _described(queue, [answers[key] for key in keys], readers)
@@ -113,7 +106,7 @@ class QueueCounter:
         self, group_ids: Mapping[ReplicatedQueue, Sequence[int]], deadline: Deadline
     ) -> _Answers:
         by_node = defaultdict[int, list[ListedPartition]](list)
-        async for queue in PacedItems(group_ids, MATCHED_PER_TURN):
+        async for queue in paced(group_ids):
             for group_id in group_ids[queue]:
                 if (leadership := self.router.leadership(group_id)) is not None:
                     listed = ListedPartition(
@@ -146,7 +139,6 @@ class QueueCounter:
         host_ids = [self.router.catalog.host_of(one.group_id) for one in request.partitions]
         terms = await self._confirm_terms(list(dict.fromkeys(host_ids)))
         response = IdleCountsResponse()
-        pace = WorkPace()
         for position, listed in enumerate(request.partitions):
             host = self.router.led_here(host_ids[position], loads=False)
             if host is not None and host.store.leader_term == terms.get(host.group_id):
@@ -154,7 +146,7 @@ class QueueCounter:
                 with suppress(*OF_ONE_GROUP):  # The request for this queue alone reports damage.
                     info = self._count(host, listed)
                 response.counts[position].CopyFrom(info or QueueInfo())
-            await pace.spend(_COUNT_US)
+            await pause_if_due()
         return response
 
     async def _confirm_terms(self, host_ids: Sequence[int]) -> dict[int, int]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.queues.counting import QueueCounter
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -29,7 +29,6 @@ from node.messaging.queues.transient.owner import QueueLocked, QueueOwner
 from node.messaging.queues.transient.queue import ExclusiveQueue
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.topics.model import namespace_of
 from node.store.metadata.topics.queue_settings import NotForStreams, refuse_other_config
 from node.store.shared.openings import DECLARATION_MS_MAX
@@ -197,7 +196,7 @@ class NamedQueues:
         if with_counts:
             infos += await self.counter.describe(replicated, call, Deadline.of(call).half())
         else:
-            infos += [one.settings() async for one in PacedItems(replicated, MATCHED_PER_TURN)]
+            infos += [one.settings() async for one in paced(replicated)]
         await self.add_refusals([*exclusive, *replicated], infos, call)
         return sorted(infos, key=lambda info: (info.namespace, info.name))
 

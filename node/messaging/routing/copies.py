@@ -1,9 +1,8 @@
 """Hands one copy of each routed message to its queues, and collects the outcomes.
 
 A *submission* is the list of messages in one call of `send`. Replicated queues are stored in
-topics; a *target* is a transient queue in a node's memory. The generators yield the estimated
-microseconds of their work, so that `PacedWork` can spread a large submission over iterations of the
-event loop.
+topics; a *target* is a transient queue in a node's memory. The generators let a WorkBudget spread a
+large submission over iterations of the event loop.
 
 A submission is handed over in three steps:
 
@@ -29,13 +28,11 @@ from node.base.counters import NodeCounters
 from node.base.records.delay_header import delayed_copy
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import BYTES_PER_US
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.log.events.unroutable import UnroutableMessages
 from node.log.produce.batcher import BATCH_BYTES_MAX
 from node.log.produce.fan_out_window import is_wide
-from node.log.produce.group_batcher import UNPACKED_BYTES_PER_US
 from node.log.produce.group_copies import Lane
 from node.log.produce.publications import RECORD_OVERHEAD_BYTES, OnOutcomes, Outcome, PublishOptions
 from node.log.produce.publisher import BatchingPublisher
@@ -58,16 +55,6 @@ SLICE_BYTES = 4 << 20
 
 _MESSAGES_PER_STEP = 1_000
 _LOOKUPS_PER_STEP = 32
-# These are the estimated costs of handing over a queue's copies, one of them, and a copy for
-# a queue in memory, and of validating a refused message.
-_QUEUE_US = 100
-_COPY_US = 3
-_TRANSIENT_COPY_US = 20
-_CHECK_US = 30
-
-_DELAY_US = 10  # to rewrite a message for its delay
-_LOOKUP_US = 8  # to find a queue's topic
-_GROUP_US = 20  # to hand over the copies for a shared group
 
 # The copies that nobody waits for are delayed in favor of a few that consumers do wait for. The
 # delay is a fraction of the time that they take to store.
@@ -97,7 +84,7 @@ class _Completion:
     messages: Sequence[RoutedMessage]
     failures: Failures
     _done: Callable[[Failures], None]
-    _work: PacedWork
+    _work: WorkBudget
     sequence: CopySequence
     options: PublishOptions
     is_awaited_live: bool
@@ -136,7 +123,7 @@ class _Completion:
         else:
             self._done(self.failures)
 
-    def _fail_unstored(self) -> Iterator[int]:
+    def _fail_unstored(self) -> Steps[None]:
         """Fails the refused messages that no queue has stored."""
         for message_index, refused in self.refused.items():
             route, data, _ = self.messages[message_index]
@@ -148,7 +135,7 @@ class _Completion:
                 self.failures[message_index] = (
                     refused if is_own_fault else RefusedByAll.from_error(refused.error)
                 )
-                yield _CHECK_US + len(data) // BYTES_PER_US
+                yield
         self._done(self.failures)
 
 
@@ -200,7 +187,7 @@ class _Part:
             for topic_id in route.topic_ids:
                 ways.setdefault(topic_id, []).append((route, topic_id in route.delayed))
             if route.extra_copies:
-                yield route.extra_copies // 4
+                yield
         audiences: dict[tuple[tuple[Route, bool], ...], list[str]] = {}
         for topic_id, way in ways.items():
             audiences.setdefault(tuple(way), []).append(topic_id)
@@ -235,7 +222,7 @@ class CopySequence:
 
     def __init__(
         self,
-        work: PacedWork,
+        work: WorkBudget,
         *,
         ignores_subscribers: bool = False,
         on_refusal: RefusalListener | None = None,
@@ -249,7 +236,7 @@ class CopySequence:
         self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
         self._work = work
-        self.submissions: deque[Iterator[int]] = deque()
+        self.submissions: deque[Steps[None]] = deque()
         self._idle = asyncio.Event()
 
     def withdraw(self) -> None:
@@ -260,12 +247,12 @@ class CopySequence:
             self._idle.clear()
             await self._idle.wait()
 
-    def add(self, steps: Iterator[int]) -> None:
+    def add(self, steps: Steps[None]) -> None:
         self.submissions.append(steps)
         if len(self.submissions) == 1:
             self._work.start(self._steps())
 
-    def _steps(self) -> Iterator[int]:
+    def _steps(self) -> Steps[None]:
         while self.submissions:
             yield from self.submissions[0]
             self.submissions.popleft()
@@ -283,7 +270,7 @@ class CopySender:
         refused: RefusedCopies,
         unroutable: UnroutableMessages,
         counters: NodeCounters,
-        work: PacedWork,
+        work: WorkBudget,
     ) -> None:
         self._catalog = catalog
         self._publisher = publisher
@@ -349,14 +336,14 @@ class CopySender:
         )
         return True
 
-    def _hand_over(self, completion: _Completion) -> Iterator[int]:
+    def _hand_over(self, completion: _Completion) -> Steps[None]:
         """Submits all copies. It does not yield before the first copy of a few messages, so that
         copy never waits for the work budget."""
         count = len(completion.messages)
         completion.sequence.last_topics = []
         for first in range(0, count, _MESSAGES_PER_STEP):
             if first:
-                yield _COPY_US * _MESSAGES_PER_STEP
+                yield
             indexes = range(first, min(first + _MESSAGES_PER_STEP, count))
             yield from self._hand_over_part(completion, indexes)
         if completion.unanswered > 1:
@@ -364,7 +351,7 @@ class CopySender:
         else:
             asyncio.get_running_loop().call_soon(completion.answer)
 
-    def _hand_over_part(self, completion: _Completion, part: range) -> Iterator[int]:
+    def _hand_over_part(self, completion: _Completion, part: range) -> Steps[None]:
         copies = yield from self._encode(completion, part)
         audiences = yield from copies.audiences()
         count = sum(map(len, audiences.values()))
@@ -379,13 +366,14 @@ class CopySender:
             for key, topics in found.items():
                 shares.setdefault(key, []).append(_Share(bundles, topics))
             if len(audiences) > 1:
-                yield _LOOKUP_US + sum([len(bundle.indexes) for bundle in bundles])
+                yield
         for number, (lane, delay_s, lane_shares) in enumerate(_lanes(completion, shares, fan_out)):
             if number:
-                yield _GROUP_US
+                yield
             has_several = len(lane_shares) > 1 or len(lane_shares[0].topics) > 1
             if lane.host_id and (has_several or fan_out is not None):
-                yield self._submit_together(completion, lane_shares, lane, delay_s)
+                self._submit_together(completion, lane_shares, lane, delay_s)
+                yield
             else:
                 yield from self._submit_each(completion, lane_shares, fan_out)
 
@@ -408,7 +396,7 @@ class CopySender:
                 self.unroutable.at_exchange(route.exchange, route.key)
             if route.delayed:
                 delayed[message_index] = delayed_copy(data)
-                yield _DELAY_US + len(data) // BYTES_PER_US
+                yield
             if route.topic_ids:
                 copies.indexes.setdefault(route, []).append(message_index)
             for target in route.targets:
@@ -418,7 +406,7 @@ class CopySender:
                 copy = delayed[message_index] if is_delayed else data
                 self._transient.submit(target, copy, enqueued, completion.sequence.transaction)
                 if route.extra_copies:
-                    yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
+                    yield
             copies.extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
         return copies
 
@@ -444,14 +432,13 @@ class CopySender:
                 host_id = groups.requests.host_of(topic) if is_plain else 0
                 found.setdefault((topic.number in groups.awaited, host_id), []).append(topic)
             if not number % _LOOKUPS_PER_STEP:
-                yield _LOOKUP_US * _LOOKUPS_PER_STEP
+                yield
         return found
 
     def _submit_together(
         self, completion: _Completion, shares: list[_Share], lane: Lane, delay_s: float
-    ) -> int:
-        """Submits a lane's copies at once, so that they share a request. Returns the cost."""
-        cost_us = 0
+    ) -> None:
+        """Submits a lane's copies at once, so that they share a request."""
         for bundles, topics in shares:
             for bundle in chain.from_iterable(map(_Bundle.batches, bundles)):
                 completion.unanswered += 1
@@ -465,20 +452,17 @@ class CopySender:
                     lane=lane,
                     delay_s=delay_s,
                 )
-                cost_us += _GROUP_US + len(topics)
-        return cost_us
 
     def _submit_each(
         self, completion: _Completion, shares: list[_Share], fan_out: Hashable
-    ) -> Iterator[int]:
-        cost_us = 0
+    ) -> Steps[None]:
+        is_first = True
         for bundles, topics in shares:
             for topic in topics:
-                if cost_us:
-                    yield cost_us
-                cost_us = _QUEUE_US + self._publisher.copy_bytes(topic) // UNPACKED_BYTES_PER_US
+                if not is_first:
+                    yield
+                is_first = False
                 for bundle in bundles:
-                    cost_us += _COPY_US * len(bundle.indexes)
                     self._publisher.submit(
                         topic,
                         bundle.records,

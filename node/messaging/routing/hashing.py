@@ -41,7 +41,7 @@ class HashMatcher:
     def match(
         self, value: bytes, is_skipped: Callable[[StoredBinding], bool] | None = None
     ) -> Steps[list[StoredBinding]]:
-        """Returns the binding with the highest score, if any. It yields its cost, for pacing."""
+        """Returns the binding with the highest score, if any."""
         digest = _digest(value) | 1
         entries = list(self._entries.values())
         best = list[StoredBinding]()
@@ -54,7 +54,7 @@ class HashMatcher:
                 if score > best_score and not (is_skipped and is_skipped(binding)):
                     best = [binding]
                     best_score = score
-            yield 1 + len(part) // 2
+            yield
         return best
 
 

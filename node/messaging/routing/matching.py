@@ -1,7 +1,7 @@
 """Finds the bindings of one exchange that match a message, without a scan of all of them.
 
-There is a matcher for each kind of exchange that needs one. Its `match` is a generator that yields
-the estimated microseconds of each step, so that a costly match does not block the event loop.
+There is a matcher for each kind of exchange that needs one. Its `match` is a generator of steps,
+so that a costly match does not block the event loop.
 
 The catalog updates an exchange's `ExchangeIndex` with every bind and unbind. It may do so between
 the steps of a match, which then finds at least the bindings that exist throughout.
@@ -24,12 +24,6 @@ K = TypeVar("K", bound=Hashable)
 _Bindings = dict[int, StoredBinding]  # by number
 
 BINDINGS_PER_STEP = 200
-_INDEX_US = 10  # for a binding, plus one for each _INDEX_BYTES_PER_US of its size
-_INDEX_BYTES_PER_US = 20
-# These estimate how many items a match handles in a microsecond.
-_REACHED_NODES_PER_US = 2
-_COLLECTED_BINDINGS_PER_US = 20
-_CHECKED_PAIRS_PER_US = 4
 
 
 class TooManySteps(Exception):
@@ -62,7 +56,7 @@ class DirectMatcher:
 
     def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
         budget.spend(len(keys))
-        yield len(keys)
+        yield
         by_key = self._by_key
         return [row for key in keys if key in by_key for row in by_key[key].values()]
 
@@ -83,10 +77,9 @@ class TopicMatcher:
         for key in keys:
             nodes = self._trie.start()
             for word in words_of(key):
-                visited = len(nodes)
                 nodes = advance(nodes, word)
                 budget.spend(len(nodes))
-                yield visited + len(nodes) // _REACHED_NODES_PER_US
+                yield
                 if not nodes:
                     break
             ends.update(nodes)
@@ -131,22 +124,17 @@ class HeadersMatcher:
         """Returns the bindings that match a message's headers, given as an ordered set."""
         found: _Bindings = {}
         is_present = pairs.__contains__
-        cost_us = len(pairs)
         for key in (None, *pairs):
             if matching := self._by_pair.get(key):
                 found.update(matching)
-                yield len(matching) // _COLLECTED_BINDINGS_PER_US
+                yield
             if key not in self._candidates:
                 continue
             for row in list(self._candidates[key].values()):
                 needed = self._needed.get(row.number, ())  # empty if it was unbound meanwhile
                 if needed and all(map(is_present, needed)):
                     found[row.number] = row
-                cost_us += 1 + len(needed) // _CHECKED_PAIRS_PER_US
-                if cost_us >= BINDINGS_PER_STEP:
-                    yield cost_us
-                    cost_us = 0
-        yield cost_us
+                yield
         return list(found.values())
 
 
@@ -172,7 +160,7 @@ class ExchangeIndex:
         while self._unindexed:
             _, binding = self._unindexed.popitem(last=False)
             self._matcher.add(binding)
-            yield _INDEX_US + binding.size_bytes // _INDEX_BYTES_PER_US
+            yield
         return self._matcher
 
 

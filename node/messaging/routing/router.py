@@ -1,7 +1,7 @@
 """Follows a message through exchanges to its queues, by this node's catalog.
 
-The methods that return `Steps` are generators. They yield the estimated microseconds of their work,
-so that a costly route does not block the event loop.
+The methods that return `Steps` are generators, so that a costly route does not block the
+event loop.
 
 While a route is searched, `seen` collects the names of the visited exchanges. `found` collects the
 queues by their keys, with None for a queue that does not exist.
@@ -18,7 +18,7 @@ from itertools import islice
 from node.base.records.extra_keys import KEYS_MAX as KEYS_MAX
 from node.base.records.headers import exchange_field
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.messaging.queues.replicated.directory import QueueDirectory
 from node.messaging.queues.transient.directory import (
@@ -55,9 +55,6 @@ STEPS_MAX = 250_000  # of one published message; see StepBudget
 # Counts the keys and the queues of the cached routes.
 CACHED_ITEMS_MAX = 50_000
 _ITEMS_PER_ROUTE = 3  # for the route itself
-# These are the estimated costs of visiting an exchange and of looking up a queue.
-_EXCHANGE_US = 5
-_QUEUE_US = 8
 
 Headers = Callable[[], Iterable[Header]]
 LazyRecord = Callable[[], Record]  # It need not have its value.
@@ -139,7 +136,6 @@ class Route:
 
 
 _HEADERS_PER_STEP = 100
-_HEADER_US = 5
 
 
 @dataclass(slots=True)
@@ -164,7 +160,7 @@ class _Message:
             while part := list(islice(headers, _HEADERS_PER_STEP)):
                 pairs.update(pairs_of(part))
                 if len(part) == _HEADERS_PER_STEP:
-                    yield _HEADER_US * _HEADERS_PER_STEP
+                    yield
             self._pairs = pairs
         return self._pairs
 
@@ -186,7 +182,7 @@ class ExchangeRouter:
         catalog: TopicCatalog,
         queues: QueueDirectory,
         transient: TransientDirectory,
-        work: PacedWork,
+        work: WorkBudget,
         *,
         reaches_mqtt: bool = True,
     ) -> None:
@@ -313,7 +309,7 @@ class ExchangeRouter:
         for queue in (yield from self._walk(first, message, {first.name})):
             if is_standing_by(catalog, catalog.topic_by_id(queue.topic_id)):
                 mirrored_queues.append(queue)
-            yield _QUEUE_US
+            yield
         return mirrored_queues
 
     def _walk(
@@ -350,12 +346,12 @@ class ExchangeRouter:
                 postponed.append(exchange)
                 continue
             namespace = exchange.namespace
-            yield _EXCHANGE_US
+            yield
             if exchange.name == DEFAULT_EXCHANGE:
                 for name in message.keys:
                     key, queue = self._named(namespace, name)
                     found[key] = queue
-                    yield _QUEUE_US
+                    yield
                 continue
             outbox = None  # the topic through which an MQTT mapping publishes the message
             if self._mappings is not None:
@@ -371,16 +367,16 @@ class ExchangeRouter:
                     next_names.append(binding.destination)
                 elif binding.queue_key not in found:
                     found[binding.queue_key] = self.queue(binding.queue_key)
-                    yield _QUEUE_US
+                    yield
                 if not number % BINDINGS_PER_STEP:
-                    yield BINDINGS_PER_STEP // 5
+                    yield
             for name in next_names:
                 if name in seen:
                     continue
                 if row := self._catalog.exchange(namespace, name):
                     seen.add(name)
                     exchanges.append(row)
-                    yield 1
+                    yield
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
         """Returns the key and the queue, or reply address, for a name at the default exchange."""
@@ -422,7 +418,7 @@ def _without(
     for binding in bindings:
         if not is_skipped(binding):
             kept.append(binding)
-        yield _QUEUE_US
+        yield
     return kept
 
 

@@ -10,7 +10,6 @@ from node.base.counters import NodeCounters
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import WorkBudget
-from node.base.work.runners import PacedWork
 from node.delivery.dead_letters.routes import LetterCopy, destination_deleted
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE
 from node.log.events.unroutable import UnroutableMessages
@@ -52,7 +51,7 @@ class RoutingCore:
     ) -> None:
         """`open_default_target` creates the ActiveMQ.DLQ of a namespace."""
         self._open_default_target = open_default_target
-        self.work = PacedWork(budget)
+        self.work = budget
         self.catalog = catalog = partitions.catalog
         queues = QueueDirectory(catalog)
         self.barrier = barrier

@@ -18,7 +18,7 @@ from node.base.records.delay_header import delayed_copy
 from node.base.records.ingest import BatchRefused, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, refused_of
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns, pause_if_due
 from node.delivery.queue.session.settlement_plan import acks_by_partition
 from node.log.read.positions import PositionService, commit_of
 from node.messaging.queues.refused_copies import RefusedCopies
@@ -38,8 +38,6 @@ from quorumq.v1 import transactions_pb2 as pb
 _EXPANDED_BYTES_MAX = 256 << 20
 _BATCH_RECORDS_MAX = 1_000
 _BATCH_BYTES_MAX = 1 << 20
-_MESSAGES_PER_TURN = 1_000
-_COPIES_PER_TURN = 100  # A message with more extra copies than this ends the turn.
 
 _Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the index of the message
 # (index of the message, record), by topic id and by the partition that a route names
@@ -163,9 +161,7 @@ class StepPlanner:
             for topic_id in route.topic_ids:
                 copy = delayed if topic_id in route.delayed else record
                 copies.setdefault((topic_id, route.partition), []).append((index, copy))
-            is_last_of_turn = (index + 1) % _MESSAGES_PER_TURN == 0
-            if is_last_of_turn or route.extra_copies > _COPIES_PER_TURN:
-                await asyncio.sleep(0)
+            await pause_if_due()
         return await self._add_copies(work, copies, is_copy=drops_if_deleted)
 
     async def _add_copies(self, work: StepWork, copies: _Copies, *, is_copy: bool) -> _Refusals:

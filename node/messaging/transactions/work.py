@@ -14,7 +14,8 @@ from cluster.api import RandomSource
 from node.base.records.batches import split_by_partition
 from node.base.records.ingest import is_costly
 from node.base.rpc.call import Deadline
-from node.base.work.steps import completed, in_turns
+from node.base.work.pace import in_turns
+from node.base.work.steps import completed
 from node.messaging.routing.copies import RoutedMessage
 from node.partition.commands import PositionCommit, TransactionRef
 from node.partition.queues.update import QueueAcks

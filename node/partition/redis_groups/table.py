@@ -80,11 +80,11 @@ class PendingTable:
         self._range_deferred(len(self._deferred))
         return self._by_consumer
 
-    def update_counts(self) -> Generator[int, None, None]:
+    def update_counts(self) -> Generator[None, None, None]:
         """Runs the deferred counting in steps, and yields their estimated microseconds."""
         while self._deferred:
             self._range_deferred(_COUNTED_CHUNKS_MAX)
-            yield 2_000
+            yield
 
     def get(self, entry_id: int) -> Pending | None:
         location = self._locate(entry_id)

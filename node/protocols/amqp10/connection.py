@@ -19,7 +19,7 @@ from node.api.context import RequestContext
 from node.api.queues.named_queues import QueueOwner
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.protocols.activemq.destinations.errors import DestinationError
 from node.protocols.amqp.connection import FINISH_S_MAX
 from node.protocols.amqp.deliveries import NodeDeliveries
@@ -54,7 +54,6 @@ _VALUE_BYTES = 64  # A decoded value takes about this much memory.
 _EMPTY_FRAME = frame(0, b"")
 _DISPOSITION = bytes([p.Disposition.CODE])
 _TRANSFER = bytes([p.Transfer.CODE])
-_SESSIONS_PER_TURN = 10
 _CATCH_UP_S_MAX = 2.0
 
 
@@ -405,7 +404,7 @@ class Amqp10Connection(PhasedConnection):
     async def _finish(self) -> None:
         sessions = list(self._sessions.values())
         running = [session for session in sessions if session.wire.is_open]
-        if tasks := [one.end(None) async for one in PacedItems(sessions, _SESSIONS_PER_TURN)]:
+        if tasks := [one.end(None) async for one in paced(sessions)]:
             await asyncio.wait(tasks)
         self._shared.channels.add(self.account, -len(sessions))
         self._sessions.clear()

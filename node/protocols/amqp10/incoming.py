@@ -250,7 +250,7 @@ class IncomingLink(LinkEndpoint[TargetTerminus]):
                     self._pop_backlog()
                 else:
                     await asyncio.sleep(0)
-                waiting = self._host.parts.node.turns.run(self._pass_some)
+                waiting = self._host.parts.node.turns.measure(self._pass_some)
         except Exception as failure:
             self.fail(failure)
         finally:

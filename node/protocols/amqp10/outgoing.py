@@ -19,7 +19,7 @@ from typing import Any
 
 from node.api.queues.ledger import SETTLED_PER_TURN, DeliveryLedger, Tagged
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.amqp.deliveries import NODE_UNACKNOWLEDGED_MAX, PREFETCH_MAX
 from node.protocols.amqp10 import performatives as p
@@ -32,7 +32,6 @@ from node.protocols.amqp10.link_properties import consumer_timeout_ms
 from node.protocols.amqp10.termini import UNSEEN, Resolver, SourceTerminus
 from node.protocols.amqp10.wire import SessionWire
 
-_CONFIRMED_PER_TURN = 256
 _COUNT_S_MAX = 1.0  # A flow does not wait longer for the number of available messages.
 _BYTES_PER_VALUE = 16  # Converting a value takes as long as sending so many bytes of messages.
 
@@ -302,7 +301,7 @@ class OutgoingLink(LinkEndpoint[SourceTerminus]):
                 self._unconfirmed = []
                 if (flushing := self.terminus.flush()) is not None:
                     await flushing
-                async for taken, outcome in PacedItems(due, _CONFIRMED_PER_TURN):
+                async for taken, outcome in paced(due):
                     self.confirm(taken, outcome)
         except Exception as failure:
             self.fail(failure)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from node.api.queues.ack_timeouts import AckWatch
 from node.api.queues.ledger import SETTLED_PER_TURN, Tagged
 from node.base.shares import UserShares
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.amqp10 import performatives as p
 from node.protocols.amqp10.codec import WORK
@@ -39,7 +39,6 @@ LINKS_MAX = 10_000  # of a connection
 # The links of one user may take this much memory on a node. Each keeps its decoded attach.
 NODE_LINK_BYTES_MAX = 256 << 20
 _LINK_BYTES = 4 << 10
-_ENDED_PER_TURN = 50
 _ATTACH_HOLD_S = 0.5  # After this long, later frames overtake an attach to a RabbitMQ address.
 _RETURNED = "a message had returned to its queue before its outcome arrived"
 
@@ -325,7 +324,7 @@ class Session:
     async def _end(self, end: p.End | None) -> None:
         links = list(self._links.values())
         attached = [link for link in links if link.phase is ATTACHED]
-        if tasks := [link.end(None) async for link in PacedItems(links, _ENDED_PER_TURN)]:
+        if tasks := [link.end(None) async for link in paced(links)]:
             await self._end_openings()
             await asyncio.wait(tasks)
         for link in links:

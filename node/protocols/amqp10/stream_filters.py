@@ -18,7 +18,7 @@ from node.api.queues import streams
 from node.api.queues.streams import StartKind, StreamOptions, StreamStart, ValueFilter
 from node.base.filters.selector import SelectorError, Values, amqp_sql
 from node.base.filters.selector.amqp_sql import are_equal, binary_text, compile_sql
-from node.protocols.amqp10.codec import WORK, Described, Symbol, Timestamp
+from node.protocols.amqp10.codec import Described, Symbol, Timestamp
 from node.protocols.amqp10.errors import Amqp10Error, Condition, DecodeError
 from node.protocols.amqp10.messages import outgoing
 from node.protocols.amqp10.sections import Message, parse_message
@@ -40,10 +40,6 @@ _DESCRIPTORS: dict[int | str, str] = {
 _FIELDS = {name.replace("_", "-"): f"p.{name}" for name in amqp_sql.PROPERTY_FIELDS}
 _HAS = "has"  # `has.NAME` tells whether an application property exists, even if it is null.
 _DEFAULT_PRIORITY = 4
-# These estimate the cost of converting and parsing a message.
-_MESSAGE_US = 40
-_VALUE_US = 2
-_BYTES_PER_US = 500
 
 _Test = Callable[[Values], bool]
 
@@ -71,14 +67,13 @@ class StreamFilters:
         value_filter = self._value_filter
         if value_filter is not None:
             value_filter = value_filter._replace(matches_unfiltered=self._matches_unfiltered)
-        condition = partial(self._examine, queue, wall_ms) if self._tests else None
+        condition = partial(self._selects, queue, wall_ms) if self._tests else None
         return StreamOptions(self._start, value_filter, condition)
 
-    def _examine(self, queue: str, wall_ms: Callable[[], int], record: Record) -> tuple[bool, int]:
-        """Returns whether the record passes all tests, and their cost in microseconds."""
+    def _selects(self, queue: str, wall_ms: Callable[[], int], record: Record) -> bool:
+        """Returns whether the record passes all tests."""
         values = _values_of(queue, wall_ms, record)
-        is_selected = all(test(values) for test in self._tests)
-        return is_selected, values.spent_us
+        return all(test(values) for test in self._tests)
 
     def _apply_filter(self, kind: str, value: Any) -> None:
         """Raises ValueError or SelectorError if the filter is to be ignored."""
@@ -155,14 +150,12 @@ def _matcher(reference: object) -> Callable[[object], bool]:
 
 def _values_of(queue: str, wall_ms: Callable[[], int], record: Record) -> Values:
     """Reads the message as the consumer would get it, whichever protocol has published it."""
-    decoded_before = WORK.values
     payload = outgoing(record, queue=queue)
     try:
         message = parse_message(payload)
     except DecodeError:  # A record can have more headers than a client may send.
         message = Message()
-    decoding_us = _VALUE_US * (WORK.values - decoded_before) + len(payload) // _BYTES_PER_US
-    return Values(partial(_lookup, message, wall_ms), _MESSAGE_US + decoding_us)
+    return Values(partial(_lookup, message, wall_ms))
 
 
 def _lookup(message: Message, wall_ms: Callable[[], int], name: str) -> object:

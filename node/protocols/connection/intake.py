@@ -14,7 +14,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import Protocol
 
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.protocols.connection.budget import RELEASED, BudgetedConnection, MemoryBudget
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
@@ -96,7 +96,7 @@ class Intake:
             self._turns.defer(self._take_turn)
             self.settle()
         else:
-            self._turns.run(self._connection.advance)
+            self._turns.measure(self._connection.advance)
 
     def feed(self, data: bytes) -> None:
         self.received_bytes += len(data)

@@ -15,12 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
 from enum import IntEnum, auto
 
 from cluster.loop_pass import Stage, running_pass
 from node.base.system_calls import unsent_bytes
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.protocols.connection.budget import (
     RELEASED,
@@ -99,7 +98,7 @@ class Output:
             self.has_room = False
             self._report_unsent()
 
-    def send_steps(self, steps: Steps[bytes], size: int, work: PacedWork) -> None:
+    def send_steps(self, steps: Steps[bytes], size: int, work: WorkBudget) -> None:
         """Sends the frame, of about `size` bytes, that the generator `steps` returns.
 
         A cheap encoding returns without yielding, and is sent at once. Otherwise `work` runs the
@@ -111,13 +110,13 @@ class Output:
             self._postpone(steps, size)
             return
         try:
-            cost_us = next(steps)
+            next(steps)
         except StopIteration as end:
             self.send(end.value)
             return
         self._postponed.append((steps, size))
         self._postponed_bytes = size
-        work.start(self._encode_postponed(cost_us))
+        work.start(self._encode_postponed())
         if self._postponed:
             self.has_room = False
             self._report_unsent()
@@ -127,14 +126,15 @@ class Output:
         self._postponed_bytes += size
         self._report_unsent()
 
-    def _encode_postponed(self, cost_us: int) -> Iterator[int]:
-        """Encodes and sends the frames of `_postponed`. Yields each step's cost in microseconds."""
-        yield cost_us
+    def _encode_postponed(self) -> Steps[None]:
+        """Encodes and sends the frames of `_postponed`."""
+        yield  # The first step has run already.
         while self._postponed:
             frames, size = self._postponed[0]
             if not isinstance(frames, bytes):
                 try:
-                    yield next(frames)
+                    next(frames)
+                    yield
                     continue
                 except StopIteration as end:
                     frames = end.value

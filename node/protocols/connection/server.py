@@ -15,7 +15,7 @@ from node.base.background.timing import Timers
 from node.base.config import NodeConfig
 from node.base.counters import NodeCounters, ProtocolCounters
 from node.base.shares import Slots
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.protocols.connection.budget import MemoryBudget, NodeInput
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.registry import ConnectionRegistry

@@ -22,7 +22,7 @@ from node.api.provisioning.rules import PREVIEWED_CALLS_MAX
 from node.base.impact_text import add_up, described_loss
 from node.base.records.ingest import BYTES_LIMIT
 from node.base.rpc.provisioning_methods import PREVIEW_CALLS
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.definitions.planner import Change, Item, Loss, Planner, Schedule
 from node.v1.provisioning_pb2 import (
@@ -36,7 +36,6 @@ from quorumq.routing import Routing
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 _STEPS_PER_STAGE_MAX = 24  # Each step takes a preview, so further changes share steps.
-_CHANGES_PER_TURN = 200
 _FIELD_OF_REQUEST = {
     field.message_type.full_name: field.name
     for field in PlannedCall.DESCRIPTOR.fields
@@ -277,7 +276,7 @@ def _is_within(state: PreviewCallsResponse, final: PreviewCallsResponse) -> bool
 
 async def _steps_of(trial: Planner) -> list[_Step]:
     staged = defaultdict(list)
-    async for item, change in PacedItems(trial.changes, _CHANGES_PER_TURN):
+    async for item, change in paced(trial.changes):
         for request in change.requests:
             call = planned_call(request, creates=change.outcome == "created")
             staged[_stage_of(call)].append((item, change, call))

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from node.api.provisioning.rules import difference
 from node.base.impact_text import described_loss
 from node.base.rpc.fan_out import AT_ONCE_MAX, for_each
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
 from quorumq import errors
 from quorumq.v1.policies_pb2 import PolicyImpact
@@ -35,7 +35,6 @@ REFUSALS = (
     errors.NotFound,
     errors.FailedPrecondition,
 )
-_COMPARISON_US = 20
 
 
 class Item(NamedTuple):
@@ -149,10 +148,9 @@ class Planner:
     ) -> None:
         """Creates and updates definitions until they are as `wanted`. `current` has the existing
         ones by `kind.key`. A refusal leaves out only its own item."""
-        pace = WorkPace()  # A node imports definitions too, and must keep serving.
         pending: dict[Hashable, tuple[Item, T, Change]] = {}
         for item, value in wanted:
-            await pace.spend(_COMPARISON_US)
+            await pause_if_due()
             key = kind.key(value)
             try:
                 change = await kind.change(current.get(key), value)

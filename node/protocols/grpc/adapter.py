@@ -18,7 +18,7 @@ from node.base.rpc.backup_methods import IMPORT_INSTANCES, IMPORT_PARTITION
 from node.base.rpc.call import Handler
 from node.base.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
 from node.base.rpc.methods import PRODUCE, PRODUCE_STREAM
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.base.work.steps import Steps
 from node.protocols.grpc.legacy_clients import with_legacy_clients
 from node.protocols.grpc.origins import GrpcCall
@@ -151,7 +151,7 @@ class GrpcAdapter:
         try:
             if len(request) <= _QUICK_BYTES_MAX or method.path in _RECORD_METHODS:
                 return method.decode_request(request)
-            return await self._turns.finish(_decoding(method, request))
+            return await self._turns.run(_decoding(method, request))
         except DecodeError as error:
             text = f"the request cannot be decoded; text must be UTF-8: {error}"
             raise RequestRefused("BAD_REQUEST", text) from error
@@ -198,7 +198,7 @@ def _decoding(method: Method[Any, Any], request: bytes) -> Steps[Any]:
             " ask for less at a time",
         )
     if len(request) > _UNCOUNTED_BYTES_MAX:
-        yield 0
+        yield
         yield from check_request(method.path, request)
     decoded = method.decode_request(request)
     count, name = _longest_list(decoded)

@@ -51,7 +51,7 @@ def check_request(path: str, request: bytes) -> Steps[None]:
                 raise bad_request(field, "has too many items in all: send less at a time")
             seen += 1
             if seen % _FIELDS_PER_STEP == 0:
-                yield _FIELDS_PER_STEP
+                yield
 
 
 @cache

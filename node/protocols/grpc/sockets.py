@@ -16,8 +16,7 @@ from urllib.parse import unquote
 
 from cluster.tls_stream import TlsStream
 from node.base.system_calls import open_descriptors
-
-_DESCRIPTORS_PER_TURN = 500
+from node.base.work.pace import paced
 
 Address = tuple[str, int]
 
@@ -70,22 +69,18 @@ class DirectSockets:
     async def closed_among(self, peers: Collection[str]) -> list[str]:
         """Returns the peers without an open socket, and remembers the descriptors of the others."""
         missing: dict[Address, str] = {}
-        for number, peer in enumerate(peers, 1):
+        async for peer in paced(peers):
             descriptor = self._descriptors.get(peer)
             if descriptor is None or self._client_at(descriptor) != address_of(peer):
                 self._descriptors.pop(peer, None)
                 missing[address_of(peer)] = peer
-            if number % _DESCRIPTORS_PER_TURN == 0:
-                await asyncio.sleep(0)
         descriptors = await asyncio.to_thread(open_descriptors) if missing else []
-        for number, descriptor in enumerate(reversed(descriptors), 1):  # New ones tend to be last.
+        async for descriptor in paced(reversed(descriptors)):  # New ones tend to be last.
             address = self._client_at(descriptor)
             if address in missing:
                 self._descriptors[missing.pop(address)] = descriptor
                 if not missing:
                     break
-            if number % _DESCRIPTORS_PER_TURN == 0:
-                await asyncio.sleep(0)
         return list(missing.values())
 
     def disconnect(self, peer: str) -> None:

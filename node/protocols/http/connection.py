@@ -130,7 +130,7 @@ class ApiConnection(web.RequestHandler):
         if is_quick and len(data) <= _STEP_BYTES:
             super().data_received(data)
         elif is_quick and not self.turns.is_exhausted:
-            self.turns.run(partial(super().data_received, data))
+            self.turns.measure(partial(super().data_received, data))
         elif data and self.transport is not None:
             self._unparsed += data
             self.transport.pause_reading()
@@ -162,7 +162,7 @@ class ApiConnection(web.RequestHandler):
                 if not (self._reading_paused or getattr(self, "_buffer_paused", False)):
                     self.transport.resume_reading()
                 return
-            yield 0
+            yield
         self._is_parsing = False
 
     def handle_error(

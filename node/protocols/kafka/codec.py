@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from kafka.protocol.metadata import ApiVersionsRequest
 
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.protocols.connection.output import Buffer
 from node.protocols.kafka.long_messages import RequestDecoder, ResponseEncoder, count_elements
@@ -140,7 +140,7 @@ def long_body(request: ParsedRequest) -> Steps[Any]:
 
 
 async def encode_response(
-    request: ParsedRequest, response: Any, throttle_ms: int, work: PacedWork
+    request: ParsedRequest, response: Any, throttle_ms: int, work: WorkBudget
 ) -> list[Buffer]:
     """Returns the parts of the frame for what a handler returned."""
     kind = request.route.request

@@ -29,6 +29,7 @@ from node.api.topics.groups import (
 )
 from node.api.topics.share_groups import ShareGroupMachine
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.authorized_operations import group_operations
 from node.protocols.kafka.group_errors import FAILURES, error_fields
 from node.protocols.kafka.messages import groups as wire
@@ -136,7 +137,7 @@ async def _consumer_heartbeat_of(call: KafkaCall, request: Any) -> GroupHeartbea
 async def _consumer_member(call: KafkaCall, member: EpochMember) -> Any:
     profile = member.profile
     kind = _ConsumerGroup.Member.Assignment
-    await call.pace(5 + len(profile.names) + len(member.assigned) + len(member.target))
+    await pause_if_due()
     # As in Kafka, a partition counts as assigned until the member has given it up.
     held = {topic: frozenset(numbers) for topic, numbers in member.held.items()}
     return _ConsumerGroup.Member(
@@ -168,7 +169,7 @@ async def _heartbeat_of(call: KafkaCall, request: Any, **consumer_fields: Any) -
 
 async def _share_member(call: KafkaCall, member: EpochMember) -> Any:
     profile = member.profile
-    await call.pace(5 + len(profile.names) + len(member.assigned))
+    await pause_if_due()
     return _ShareGroup.Member(
         member_id=member.member_id,
         rack_id=profile.rack_id,
@@ -191,7 +192,7 @@ async def _subscribed_names(call: KafkaCall, names: Sequence[str] | None) -> tup
     for name in distinct:
         with suppress(RequestRefused):
             full_names.append(topic_name(name))
-    await call.pace(len(distinct))
+    await pause_if_due()
     return tuple(sorted(full_names))
 
 
@@ -218,7 +219,7 @@ async def _described_groups(
     member_of = _share_member if machine is ShareGroupMachine else _consumer_member
     groups = []
     for name in dict.fromkeys(request.group_ids):
-        await call.pace(10)
+        await pause_if_due()
         try:
             described = await api.groups.describe_epochs(name, machine, call.context)
         except FAILURES as why:

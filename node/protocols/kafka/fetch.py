@@ -26,6 +26,7 @@ from node.api.topics.log_reading import FetchedPartition, QuietPartitions
 from node.base.background.weak import ignore
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
 from node.protocols.kafka.errors import KafkaCode, code_of
@@ -172,7 +173,7 @@ class KafkaFetch(KafkaModule):
                 quiet.keep(
                     fetch.keys[position], partition, partial(encode_row, call.version, answer)
                 )
-                await call.pace()
+                await pause_if_due()
         remaining = iter(rows)
         topics = await call.rows(
             (t.topic, list(islice(remaining, len(t.partitions)))) for t in request.topics

@@ -17,8 +17,7 @@ _FIRST_FLEXIBLE_VERSION = 12
 _PARTITION = struct.Struct(">ihqq")
 # A transport writes one large part faster than many small ones.
 _JOINED_BYTES_MAX = 16 << 10
-_QUICK_ROWS = 1_000  # Each topic or partition beyond these yields its cost, so that others can run.
-_ROW_US = 2
+_QUICK_ROWS = 1_000  # Each topic or partition beyond these is a step, so that others can run.
 
 
 class FetchAnswer(NamedTuple):
@@ -70,11 +69,11 @@ def encode_fetch_response(
             buffer += no_tags
             rows += 1
             if rows > _QUICK_ROWS:
-                yield _ROW_US
+                yield
         buffer += no_tags
         rows += 1
         if rows > _QUICK_ROWS:
-            yield _ROW_US
+            yield
     return [*parts, bytes(buffer + no_tags)]
 
 

@@ -31,6 +31,7 @@ from node.api.topics.groups import (
     MemberClaim,
 )
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.names import kafka_name, topic_name
@@ -85,7 +86,7 @@ class KafkaGroupMembers(KafkaModule):
             assignments[member_id] = (
                 parse_assignment(data) if is_parsed else GroupAssignment(data=data, is_unread=True)
             )
-            await call.pace(1 + len(data) // _NAME_BYTES)
+            await pause_if_due()
         sync = GroupSync(
             claim=_claim(request),
             assignments=assignments,
@@ -154,7 +155,7 @@ async def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
         if len(topics) > GROUP_TOPICS_MAX:
             text = f"a consumer group can use {GROUP_TOPICS_MAX} topics at most"
             raise RequestRefused("QUOTA", text)
-        await call.pace(len(metadata) // _NAME_BYTES)
+        await pause_if_due()
     rebalance_ms = request.rebalance_timeout_ms
     return GroupJoin(
         member_id=request.member_id,

@@ -32,6 +32,7 @@ from node.api.topics.groups import (
 )
 from node.api.transactions.fenced import TransactionRef
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.names import kafka_name, topic_name
@@ -99,7 +100,7 @@ class KafkaGroupOffsets(KafkaModule):
             for names in _batches(list(offsets)):
                 part = {name: offsets[name] for name in names}
                 failures |= await self._groups.commit(group, claim, part, call.context, enlist)
-                await call.pace(len(part))
+                await pause_if_due()
         except (*FAILURES, KafkaRefused) as why:
             return dict.fromkeys(offsets, why)
         return failures
@@ -119,7 +120,7 @@ class KafkaGroupOffsets(KafkaModule):
             found, failed = await self._groups.fetch_offsets(group, part, call.context, claim)
             offsets |= found
             failures |= failed
-            await call.pace(len(part))
+            await pause_if_due()
         return offsets, failures
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
@@ -150,7 +151,7 @@ class KafkaGroupOffsets(KafkaModule):
         for asked in {one.group_id: one for one in request.groups}.values():
             code, topics = await self._fetch_group(call, asked, request.require_stable, classes)
             groups.append(group_class(group_id=asked.group_id, topics=topics, error_code=code))
-            await call.pace(10)
+            await pause_if_due()
         return OffsetFetchResponse(groups=groups)
 
     async def _fetch_group(

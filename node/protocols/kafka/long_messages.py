@@ -2,7 +2,7 @@
 
 kafka-python handles a whole structure in one call, which would block the event loop. These classes
 walk the long arrays themselves, and leave each short element to kafka-python. Their generators
-yield the estimated cost of each step in microseconds.
+yield at each element.
 
 `struct`, `field` and `array` are kafka-python's schema objects. A flexible version of an API has
 compact lengths and tagged fields.
@@ -20,7 +20,6 @@ from node.base.work.steps import Steps
 from node.protocols.connection.output import Buffer
 from node.protocols.kafka.request_check import STEP_ELEMENTS, LongStruct, RequestCheck
 
-_ELEMENT_US = 10
 _PART_BYTES = 1 << 20
 
 
@@ -55,15 +54,14 @@ class RequestDecoder:
         schema = array.array_of
         check = self._check
         start = self._at
-        yield _ELEMENT_US
+        yield
         if not array.is_struct_array():
             return self._value(schema, is_element=True)
-        elements_before = check.elements
         try:
             self._at = check.struct(schema, self._version, start, is_nested=True)
         except LongStruct:
             return (yield from self.steps(schema, schema.data_class, is_nested=True))
-        yield _ELEMENT_US * (check.elements - elements_before)
+        yield
         decode = schema.compiled_decode_from(self._version, self._is_flexible, self._is_flexible)
         return decode(self._data[start : self._at], 0)[0]
 
@@ -110,7 +108,7 @@ class ResponseEncoder:
         version = self._version
         is_flexible = self._is_flexible
         count = count_elements(element) if array.is_struct_array() else 0
-        yield _ELEMENT_US * (1 + min(count, STEP_ELEMENTS))
+        yield
         if not array.is_struct_array():
             schema.encode_into(element, self._out, version, is_flexible)
         elif count > STEP_ELEMENTS:

@@ -20,6 +20,7 @@ from node.api.topics.topology import PartitionReplicas, Topic
 from node.base.background.timing import every
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.admin.topic_configs import new_configs
 from node.protocols.kafka.authorized_operations import allowed_operations
@@ -36,7 +37,6 @@ ELECTION_WAIT_S = 0.5
 LOST_BROKER_S = 5.0
 CREATIONS_MAX = 20  # The client asks again for the other topics of its request.
 _CREATION_MS = 5_000
-_ROWS_PER_TURN = 1_000
 _KAFKA_INTERNAL = ("__consumer_offsets", "__transaction_state", "__share_group_state")
 
 _TopicRow = MetadataResponse.MetadataResponseTopic
@@ -83,20 +83,15 @@ class MetadataRequests(KafkaModule):
         is_cut_off = call.brokers.is_cut_off()
         brokers = call.brokers.all() if is_cut_off else call.brokers.live()
         self._response_count += 1
-        unpaced_rows = 0
         for name, topic in topics.items():
             if isinstance(topic, Topic):
                 rows.append(self._topic_row(name, topic, brokers, is_cut_off=is_cut_off))
-                unpaced_rows += topic.partitions
                 if request.include_topic_authorized_operations:
                     allowed = await allowed_operations(self._security, call, topic.name)
                     rows[-1].authorized_operations = allowed
             else:
                 rows.append(_TopicRow(error_code=call.fail(topic), name=name))
-            unpaced_rows += 1
-            if unpaced_rows >= _ROWS_PER_TURN:
-                unpaced_rows = 0
-                await asyncio.sleep(0)
+            await pause_if_due()
         listed = brokers.values() if is_cut_off else self._listed_brokers(call.brokers)
         response = MetadataResponse(
             brokers=[MetadataResponse.MetadataResponseBroker(**b._asdict()) for b in listed],
@@ -134,7 +129,7 @@ class MetadataRequests(KafkaModule):
                     code = call.fail(KafkaCode.UNKNOWN_TOPIC_ID)
                     name = None if call.version >= 12 else ""
                     rows.append(_TopicRow(error_code=code, name=name, topic_id=topic.topic_id))
-                await call.pace()
+                await pause_if_due()
         return names, rows
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:

@@ -22,6 +22,7 @@ from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_decoder import CHUNK_BYTES, KafkaBatchDecoder, RecordBounds
@@ -141,7 +142,7 @@ class KafkaProduce(KafkaModule):
             for batches in topics:
                 for pending in batches:
                     await self._finish(call, order, pending, received_at)
-                    await call.pace()
+                    await pause_if_due()
         finally:
             finished.set_result(None)
         if request.acks == 0:
@@ -164,7 +165,7 @@ class KafkaProduce(KafkaModule):
         for topic in request.topic_data:
             batches: list[_PendingBatch] = []
             topics.append(batches)
-            await call.pace()
+            await pause_if_due()
             for partition in topic.partition_data:
                 pending = _PendingBatch((topic.name, partition.index))
                 batches.append(pending)

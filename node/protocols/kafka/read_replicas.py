@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
 from node.api.topics.log_reading import FetchedPartition, LogReadingApi
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.routes import KafkaCall
 
 # A redirected consumer that comes back probably cannot reach the other replica. It is not
@@ -53,7 +54,7 @@ class ReadReplicas:
         due_at = {key: at for key, at in due_at.items() if at > now}
         self._redirect_times[call.closed] = due_at
         for fetched in due:
-            await call.pace()
+            await pause_if_due()
             if fetched.refused is not None:
                 continue
             if is_remote:
@@ -86,7 +87,7 @@ class ReadReplicas:
         redirects: dict[FetchedPartition, int] = {}
         self._rotation += 1
         for fetched in refused:
-            await call.pace()
+            await pause_if_due()
             replicas = self._log.replicas(fetched)
             if replicas.leader in live and replicas.leader != self._node_id:
                 redirects[fetched] = replicas.leader

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
@@ -42,7 +43,6 @@ class KafkaCall:
     first_error: KafkaCode = KafkaCode.NONE
     may_wait: bool = True  # for records
     _woken: asyncio.Event | None = None
-    _unpaced_rows: int = 0
 
     def new_wake_up(self) -> asyncio.Event:
         """Returns an event for the next wait for records. `stop_waiting` sets it."""
@@ -72,13 +72,6 @@ class KafkaCall:
         code = self.fail(codes.get(why.reason, why))
         return {"error_code": code, "error_message": why.error.message}
 
-    async def pace(self, rows: int = 1) -> None:
-        """Counts work of about 10 µs a row, and lets others run after every few milliseconds."""
-        self._unpaced_rows += rows
-        if self._unpaced_rows >= _ROWS_PER_TURN:
-            self._unpaced_rows = 0
-            await asyncio.sleep(0)
-
     async def rows(self, rows: Iterable[T]) -> list[T]:
         """Returns `list(rows)`, and lets other tasks run while a long generator is consumed."""
         source = iter(rows)
@@ -86,7 +79,7 @@ class KafkaCall:
         while True:
             step = list(islice(source, _ROWS_PER_TURN))
             collected += step
-            await self.pace(1 + len(step))
+            await pause_if_due()
             if len(step) < _ROWS_PER_TURN:
                 return collected
 
@@ -95,7 +88,7 @@ class KafkaCall:
         asked: dict[str, dict[int, None]] = {}
         for name, partitions in topics:
             asked.setdefault(name, {}).update(dict.fromkeys(partitions))
-            await self.pace()
+            await pause_if_due()
         return asked
 
     def limit_time(self, timeout_ms: int) -> None:

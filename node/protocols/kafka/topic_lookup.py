@@ -14,6 +14,7 @@ from uuid import UUID
 
 from node.api.topics.topology import Topic, TopologyApi
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import DENIED, LEADERLESS, KafkaCode, KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
 from node.protocols.kafka.routes import SUCCESS, CloseConnection, KafkaCall
@@ -22,7 +23,6 @@ T = TypeVar("T")
 
 CATCH_UP_S = 1.0
 NAMES_MAX = 10_000  # A cluster has no more topics than this.
-_NAMES_PER_TURN = 500
 # Kafka treats a timeout of 0 as a request to return early, and still makes the change.
 _TIMEOUT_MS_MIN = 5_000
 _TIMEOUT_MS_MAX = 120_000
@@ -56,8 +56,7 @@ async def find_topics(
             full_names[name] = topic_name(name)
         except RequestRefused as refused:
             full_names[name] = refused.with_traceback(None)
-        if count % _NAMES_PER_TURN == 0:
-            await asyncio.sleep(0)
+        await pause_if_due()
     valid = [name for name in full_names.values() if isinstance(name, str)]
     topics = await topology.find_topics(
         valid, call.context, within_s=within_s, is_for_sending=is_for_sending

@@ -20,7 +20,7 @@ from kafka.protocol.producer import transaction as wire
 
 from node.api.transactions.fenced import ProducerEpoch
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.errors import DENIED, KafkaCode, code_of
 from node.protocols.kafka.names import topic_name
@@ -30,7 +30,6 @@ _FIRST_FENCED_VERSION = 2  # the first that can report PRODUCER_FENCED
 _FIRST_FENCED_INIT_VERSION = 4  # the first such version of InitProducerId
 _FIRST_BUMPING_VERSION = 5  # the first version of EndTxn that raises the epoch
 _CHECK_TIMEOUT_MS = 10_000
-_PARTITIONS_PER_TURN = 100
 _AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
 
 logger = logging.getLogger(__name__)
@@ -129,7 +128,7 @@ class KafkaTransactions(KafkaModule):
         call.limit_time(_CHECK_TIMEOUT_MS)
         for topic in topics:
             refusal: KafkaCode | None = None
-            async for partition in PacedItems(sorted(set(topic.partitions)), _PARTITIONS_PER_TURN):
+            async for partition in paced(sorted(set(topic.partitions))):
                 try:
                     # After one refusal, the rest would each wait for the controller.
                     if refusal is None:

@@ -115,7 +115,7 @@ class MqttConnection(PhasedConnection):
             turns.defer(self._take_delivery_turn)
         else:
             self._is_delivery_scheduled = False
-            turns.run(self._deliver)
+            turns.measure(self._deliver)
 
     def _deliver(self) -> None:
         if self._session is not None and self._phase is Phase.TAKING:

@@ -15,7 +15,7 @@ from typing import Protocol
 from node.api.names import is_given_prefix
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.provisioning_methods import CHECK_CALLS
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.definitions.acl_order import replace_acls
@@ -51,7 +51,6 @@ from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
 from quorumq.v1.security_pb2 import AclAction, AclEntry, GrantAccessRequest
 
-_ITEMS_PER_TURN = 100  # A node imports definitions too, and must keep serving.
 _ADVICE: dict[type[errors.QuorumqError], str] = {
     errors.AlreadyExists: "Delete it and import again, or keep it as it is.",
     errors.QuotaReached: "Raise the quota or delete what is unused, and import again.",
@@ -159,11 +158,11 @@ class TopologyImporter:
         # The values of a policy that could not be stored are folded into the matching resources.
         new_exchanges = []
         new_queues = []
-        async for exchange in PacedItems(self.plan.exchanges, _ITEMS_PER_TURN):
+        async for exchange in paced(self.plan.exchanges):
             item, namespace, config = await policies.with_folded_exchange(exchange)
             info = ExchangeInfo(name=item.name, namespace=namespace, config=config)
             new_exchanges.append((Item(*item), info))
-        async for queue in PacedItems(self.plan.queues, _ITEMS_PER_TURN):
+        async for queue in paced(self.plan.queues):
             item, namespace, settings, policy = await policies.with_folded_queue(queue)
             wanted = QueueInfo(name=item.name, namespace=namespace, config=settings, policy=policy)
             new_queues.append((Item(*item), wanted))
@@ -203,11 +202,11 @@ class TopologyImporter:
 
     async def _import_bindings(self, usable: set[Item]) -> None:
         kind = BindingKind(self.client.routing)
-        existing = PacedItems(await self.client.routing.list_bindings(), _ITEMS_PER_TURN)
+        existing = paced(await self.client.routing.list_bindings())
         existing_by_key = {kind.key(binding): binding async for binding in existing}
         wanted = [
             (Item(*planned.item), planned.binding)
-            async for planned in PacedItems(self.plan.bindings, _ITEMS_PER_TURN)
+            async for planned in paced(self.plan.bindings)
             if kind.key(planned.binding) in existing_by_key or self._has_ends(planned, usable)
         ]
         await self._planner.converge(kind, existing_by_key, wanted)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from node.api.virtual_host_rules import changed_host
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.protocols.definitions.planner import (
     Item,
     Planner,
@@ -22,8 +22,6 @@ from node.protocols.rabbitmq_import.report import (
 from node.v1.virtual_hosts_pb2 import VirtualHost
 from quorumq import errors
 from quorumq.admin import ServiceCalls
-
-_HOSTS_PER_TURN = 50
 
 
 @dataclass(eq=False, repr=False)
@@ -59,7 +57,7 @@ class HostImporter:
         """Leaves out a host of which the file has only the name, if it exists by being in use."""
         used = self._plan.used_virtual_hosts()
         wanted = []
-        async for vhost, change in PacedItems(self._plan.virtual_hosts.items(), _HOSTS_PER_TURN):
+        async for vhost, change in paced(self._plan.virtual_hosts.items()):
             namespace = change.host.namespace
             current = self._current.get(namespace)
             host = changed_host(current, change)

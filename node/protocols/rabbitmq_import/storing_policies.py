@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from node.api.policy_rules import ResourceKind, folded_settings, matched_kinds, queue_kind
 from node.base.impact_text import described_loss
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.protocols.definitions.planner import Change, Item, Planner
 from node.protocols.definitions.topology import PolicyKind
 from node.protocols.rabbitmq_import.definitions import PREDECLARED
@@ -31,7 +31,6 @@ from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.routing_pb2 import ExchangeConfig
 
-_MATCH_US = 100  # A pattern may use all its steps.
 _CANNOT_STORE = (errors.FeatureNotEnabled, errors.QuotaReached, errors.PermissionDenied)
 
 
@@ -50,7 +49,6 @@ class PolicyImporter:
         self._ranked: dict[str, list[PlannedPolicy]] = defaultdict(list)
         self._folded: set[ImportItem] = set()
         self._fold_reasons: dict[str, str] = {}  # Why the policies of a namespace are folded.
-        self._pace = WorkPace()
         self._kind = PolicyKind(self._policies)
 
     async def store(self) -> None:
@@ -60,7 +58,7 @@ class PolicyImporter:
             with suppress(errors.FeatureNotEnabled):
                 existing = self._kind.by_key(await self._policies.list_policies())
         for planned in self._plan.policies:
-            await self._pace.spend(_MATCH_US)
+            await pause_if_due()
             current = existing.get(self._kind.key(planned.policy))
             if (change := await self._kind.change(current, planned.policy)) is None:
                 self._planner.unchanged["policy"] += 1
@@ -174,7 +172,7 @@ class PolicyImporter:
         seen = set()
         candidates = self._ranked[namespace] if namespace in self._fold_reasons else []
         for planned in candidates:
-            await self._pace.spend(_MATCH_US)
+            await pause_if_due()
             is_operator = planned.policy.is_operator
             if is_operator not in seen and kind in planned.kinds and planned.matches(item.name):
                 seen.add(is_operator)

@@ -171,7 +171,7 @@ async def _list(session: ClientSession, args: Sequence[bytes]) -> Reply:
         listed = [other for other in listed if other.client_id in ids]
     elif args:
         raise CommandError(SYNTAX)
-    return Text("".join(await session.api.work.run(mapped(_description, listed, 10))))
+    return Text("".join(await session.api.work.run(mapped(_description, listed))))
 
 
 def _description(session: ClientSession) -> str:

@@ -21,12 +21,12 @@ from node.api.redis_streams.entries import (
     Outcomes,
 )
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps, completed, mapped, weighed
+from node.base.work.pace import pause_if_due
+from node.base.work.steps import Steps, completed, mapped
 from node.protocols.redis.entry_fields import record_of, records_of
-from node.protocols.redis.entry_ids import ID_US, format_ids
+from node.protocols.redis.entry_ids import format_ids
 from node.protocols.redis.entry_options import Xadd, is_plain, is_small, parse_xadd
 from node.protocols.redis.handlers import (
-    OPTIONS_MAX,
     CommandError,
     Reply,
     Session,
@@ -36,7 +36,6 @@ from node.protocols.redis.handlers import (
 from quorumq.v1.messaging_pb2 import AckRequest
 
 _WRITERS_MAX = 256
-_KEYS_PER_TURN = 16
 _FAILURES = {
     AddOutcome.TOO_SMALL: (
         "ERR The ID specified in XADD is equal or smaller than the target stream top item"
@@ -124,7 +123,7 @@ async def add_again(session: Session, requests: Sequence[list[bytes]]) -> Reply:
 
     Raises CommandError or RequestRefused.
     """
-    xadds = await session.api.work.run(mapped(lambda request: parse_xadd(request[1:]), requests, 5))
+    xadds = await session.api.work.run(mapped(lambda request: parse_xadd(request[1:]), requests))
     opened = await _open(session, requests[0][1], xadds, creates=xadds[0].creates)
     if opened is None:
         return None
@@ -162,9 +161,7 @@ async def add_atomically(
             indexes.append(index)
             xadds.append(parsed)
 
-    await work.run(
-        weighed(parse, range(len(commands)), lambda n: 3 + min(len(commands[n]), OPTIONS_MAX))
-    )
+    await work.run(mapped(parse, range(len(commands))))
     additions: list[AdmittedEntries] = []
     added_indexes: list[int] = []
     for key, (indexes, xadds) in by_key.items():
@@ -177,8 +174,7 @@ async def add_atomically(
         if opened is not None:
             additions.append(opened)
             added_indexes += indexes
-        if len(by_key) > _KEYS_PER_TURN:
-            await asyncio.sleep(0)
+        await pause_if_due()
     expiries = () if admit_expiries is None else await admit_expiries()
     if additions or acks or expiries:
         api = session.api
@@ -186,7 +182,7 @@ async def add_atomically(
         added = await api.stream_entries.add_atomically(
             additions, acks, api.transactions, context, expiries
         )
-        outcomes = await work.run(mapped(_reply, chain.from_iterable(added), ID_US))
+        outcomes = await work.run(mapped(_reply, chain.from_iterable(added)))
         for index, outcome in zip(added_indexes, outcomes, strict=True):
             replies[index] = outcome
     return replies
@@ -215,14 +211,14 @@ async def _open(
 
 
 def _completed(xadds: Sequence[Xadd], bytes_max: int) -> Steps[list[NewEntry]]:
-    """Builds the entries' records, and yields estimated costs in microseconds.
+    """Builds the entries' records in steps.
 
     Stops after the first record that is too large, because all are then refused.
     """
     entries: list[NewEntry] = []
     for parsed in xadds:
         if entries:
-            yield 5 + min(len(parsed.fields), OPTIONS_MAX) + len(entries[-1].record) // 200
+            yield
         entries.append((yield from parsed.completed(bytes_max)))
         if len(entries[-1].record) > bytes_max:
             break

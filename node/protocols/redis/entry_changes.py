@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.api.redis_streams.entries import DeleteOutcome, RefPolicy, pack_id
-from node.base.work.steps import mapped, slices, weighed
-from node.protocols.redis.entry_ids import ID_US, parse_id
+from node.base.work.steps import mapped, slices
+from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.entry_options import POLICIES, digests, parse_xtrim
 from node.protocols.redis.entry_reading import describe, key_checked_first
 from node.protocols.redis.handlers import (
@@ -58,7 +58,7 @@ async def xdel(session: Session, args: Sequence[bytes]) -> Reply:
 async def xdelex(session: Session, args: Sequence[bytes]) -> Reply:
     policy, ids = parse_deletion(args[1:])
     outcomes = await _delete(session, args[0], ids, policy)
-    return await session.api.work.run(mapped(_DELETION_CODES.__getitem__, outcomes, 1))
+    return await session.api.work.run(mapped(_DELETION_CODES.__getitem__, outcomes))
 
 
 def parse_deletion(args: Sequence[bytes]) -> tuple[RefPolicy, Sequence[bytes]]:
@@ -147,9 +147,7 @@ async def _delete(
     """Returns a DeleteOutcome for each id."""
     ids_per_change = session.api.stream_entries.deleted_at_once(session.stream(key)[0])
     try:
-        packed = await session.api.work.run(
-            weighed(_packed_ids, slices(texts, ids_per_change), lambda chunk: len(chunk) * ID_US)
-        )
+        packed = await session.api.work.run(mapped(_packed_ids, slices(texts, ids_per_change)))
     except CommandError:
         if await describe(session, key) is not None:  # Redis reports a missing key first.
             raise

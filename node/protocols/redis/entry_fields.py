@@ -12,8 +12,8 @@ Headers that remain, such as those of a dead letter, follow as further fields. A
 written `protocol_data`, so a record that contradicts it is read as if it had none.
 
 Small entries are converted by `record_of` and `fields_of`, or in bulk by `records_of` and
-`uniform_fields`. For large ones, `fitting_record` and `converted_fields` work in steps and yield
-the estimated cost of each in microseconds. Each step produces one chunk of the fields.
+`uniform_fields`. For large ones, `fitting_record` and `converted_fields` work in steps.
+Each step produces one chunk of the fields.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from itertools import chain, repeat
 from typing import TypeVar
 
 from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
-from node.base.work.steps import STEP_US, Steps, completed, is_utf8
+from node.base.work.steps import Steps, completed, is_utf8
 from node.v1.entries_pb2 import MergedEntries
 from quorumq.v1 import records_pb2 as pb
 
@@ -91,14 +91,14 @@ def fitting_record(fields: Sequence[bytes], bytes_max: int) -> Steps[bytes]:
             if len(body) > bytes_max:
                 return (yield from _laid_out(fields))
             if len(piece) > 100:
-                yield len(piece) // 100
+                yield
         body += b'":' if is_name else b'",'
         if index % 64 == 63:
-            yield 100
+            yield
     body[-1:] = b"}"
     if (yield from is_utf8(body, _TEXT_BYTES)):
         record = pb.Record(key=key, value=bytes(body), protocol_data=_JSON)
-        yield len(body) // 500
+        yield
         data = record.SerializeToString()
         if len(data) <= bytes_max:
             return data
@@ -167,10 +167,10 @@ def converted_fields(data: bytes, convert: Callable[[list[bytes]], T]) -> Steps[
     try:
         for chunk in _field_chunks(record):
             converted.append(convert(chunk))
-            yield 100 + len(chunk) // 2
+            yield
     except _Contradiction:
         converted = [convert(_plain_fields(record))]
-        yield len(record.headers)
+        yield
     return converted
 
 
@@ -297,7 +297,7 @@ def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
         else:
             layout += b"x" + _LENGTHS.pack(len(name), len(value)) + name + value
         if not count % _CHUNK_FIELDS or len(value) > _TEXT_BYTES:
-            yield STEP_US
+            yield
     if bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
         record.protocol_data = _LAYOUT + layout
     return record.SerializeToString()

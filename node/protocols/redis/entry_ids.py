@@ -14,7 +14,6 @@ from node.protocols.redis.handlers import CommandError
 
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
 
-ID_US = 2  # the estimated cost of parsing or formatting an id
 
 _ID_BYTES_MAX = 127
 # Redis uses strtoull, which accepts a sign and leading space. It refuses only plain negatives.

@@ -23,7 +23,7 @@ from node.api.redis_streams.entries import (
     TrimRule,
     pack_id,
 )
-from node.base.work.steps import STEP_US, Steps, slices
+from node.base.work.steps import Steps, slices
 from node.protocols.redis.entry_fields import ESCAPED_BYTES_MAX, fitting_record, record_of
 from node.protocols.redis.entry_ids import parse_id
 from node.protocols.redis.handlers import SYNTAX, CommandError, check_options, parse_integer
@@ -207,11 +207,11 @@ def digests(producer: bytes, message: bytes | Iterable[bytes]) -> Steps[bytes]:
         pieces: Iterable[bytes] = (text,) if isinstance(text, bytes) else text
         for piece in pieces:
             if not piece:  # `_content` asks for a pause.
-                yield STEP_US
+                yield
             for at in range(0, len(piece), _HASHED_BYTES):
                 digest.update(piece[at : at + _HASHED_BYTES])
                 if len(piece) >= _LONG_PIECE_BYTES:
-                    yield STEP_US
+                    yield
         both += digest.digest()
     return both
 

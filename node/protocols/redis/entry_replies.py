@@ -1,7 +1,6 @@
 """Encodes a page of stream entries in RESP.
 
-The functions are generators that yield their estimated cost in microseconds, so that the caller can
-let other work run.
+The functions are generators, so that the caller can let other work run.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from collections.abc import Sequence
 from itertools import repeat
 
 from node.api.redis_streams.entries import page_ids
-from node.base.work.steps import STEP_US, Steps
+from node.base.work.steps import Steps
 from node.protocols.redis.entry_fields import converted_fields, fields_of, uniform_fields
 from node.protocols.redis.entry_ids import format_id, format_ids
 from node.protocols.redis.parser import LENGTH_LINES
@@ -37,7 +36,7 @@ def entry_replies(page: EntryPage) -> Steps[list[bytes]]:
         fields = uniform_fields(records) if fits and len(ids) >= _CHUNK_ENTRIES_MIN else None
         if fields:
             replies += _uniform_replies(ids, fields)
-            yield len(ids) + (len(fields) >> 3) + (size >> 8)
+            yield
         else:
             replies += yield from _mixed_replies(ids, records)
     return replies
@@ -68,7 +67,6 @@ def _uniform_replies(ids: Sequence[int], fields: list[bytes]) -> list[bytes]:
 
 def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[bytes]]:
     replies = []
-    cost_us = 0
     for entry_id, record in zip(ids, records, strict=True):
         if len(record) <= _SMALL_BYTES:
             fields = fields_of(record)
@@ -76,19 +74,14 @@ def _mixed_replies(ids: Sequence[int], records: Sequence[bytes]) -> Steps[list[b
             parts = [b""]  # The head is filled in below.
             for field in fields:
                 parts.append(b"$%d\r\n%b\r\n" % (len(field), field))
-            cost_us += 1 + (count >> 1) + (len(record) >> 8)
         else:
             chunks = yield from converted_fields(record, _encoded)
             count = sum(field_count for field_count, _ in chunks)
             parts = [b"", *(data for _, data in chunks)]
-            cost_us += 10 + len(record) // 500
         text = format_id(entry_id)
         parts[0] = b"*2\r\n$%d\r\n%b\r\n*%d\r\n" % (len(text), text, count)
         replies.append(b"".join(parts))
-        if cost_us >= STEP_US:
-            yield cost_us
-            cost_us = 0
-    yield cost_us
+        yield
     return replies
 
 

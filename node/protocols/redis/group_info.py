@@ -18,7 +18,7 @@ from node.api.redis_streams.groups import (
     id_of,
     ids_of,
 )
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.protocols.redis.entry_ids import format_id, parse_range
 from node.protocols.redis.group_names import (
     CONSUMER_NAME_BYTES_MAX,
@@ -168,9 +168,8 @@ async def _full_group(
         if has_consumer:
             by_consumer.setdefault(entry.consumer, []).append(entry.consumer_row())
     consumers = list[Reply]()
-    pace = WorkPace()
     for consumer in info.consumers:
-        await pace.spend(5)
+        await pause_if_due()
         own_rows = by_consumer.get(consumer.name, [])[:count]
         if len(own_rows) < min(count, consumer.pending):
             pending = _list(session, ref, pb.PendingQuery(consumer=consumer.name), count)

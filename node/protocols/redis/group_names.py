@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from node.api.redis_streams.groups import MISSING, GroupRef, add_ids
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import STEP_US, Steps, slices
+from node.base.work.steps import Steps, slices
 from node.protocols.redis import replies
 from node.protocols.redis.entry_ids import format_ids, parse_id
 from node.protocols.redis.handlers import CommandError, Session
@@ -50,7 +50,7 @@ def parse_entries(texts: Sequence[bytes]) -> Steps[pb.EntryColumns]:
     entries = pb.EntryColumns()
     for chunk in slices(texts, _IDS_PER_STEP):
         if entries.ms:
-            yield STEP_US
+            yield
         # Consecutive ids need only their ends parsed.
         id_range = range(parse_id(chunk[0]), parse_id(chunk[-1]) + 1)
         if id_range.stop - id_range.start == len(chunk) and list(format_ids(id_range)) == list(

@@ -8,7 +8,6 @@ after that id. A `GroupStep` is the command that the stream's partition applies 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Sequence
 from itertools import chain, islice
 
@@ -21,7 +20,8 @@ from node.api.redis_streams.groups import (
     id_message,
     ids_of,
 )
-from node.base.work.steps import STEP_US, Steps, weighed
+from node.base.work.pace import pause_if_due
+from node.base.work.steps import Steps, mapped
 from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_replies import entry_replies
@@ -41,7 +41,6 @@ from node.v1.entries_pb2 import EntryPage
 from node.v1.pending_pb2 import GroupStep
 
 _WHERE = " in XREADGROUP with GROUP option"
-_STREAMS_PER_TURN = 16
 _ARRAY_HEAD_BYTES = len(b"*2\r\n")
 
 
@@ -109,8 +108,7 @@ async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
             reads.append(StreamRead(group_ref(session, key, group), step, session, encode))
             step.CopyFrom(options.step)
             _parse_position(position, step)
-            if not len(reads) % _STREAMS_PER_TURN:
-                await asyncio.sleep(0)
+            await pause_if_due()
     except CommandError:  # Redis reports a missing group before a bad position.
         for key, read in zip(options.keys, reads, strict=False):
             with requiring_group(key, group, where=_WHERE):
@@ -145,7 +143,7 @@ def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
     has_all_entries = len(replies) == outcome.done  # `done` counts the ids that the reply covers.
     if has_all_entries and not has_claims:
         return encoded_array(replies)
-    ids = yield from weighed(page_ids, outcome.pages, lambda page: len(page.records))
+    ids = yield from mapped(page_ids, outcome.pages)
     by_id = dict(zip(chain.from_iterable(ids), replies, strict=True))
     claims = zip(result.idle_ms, result.delivery_counts, strict=True)
     entries: list[Reply] = []
@@ -161,7 +159,7 @@ def delivered_entries(outcome: StepReply, step: GroupStep) -> Steps[Reply]:
         elif step.kind == GroupStep.KIND_READ_HISTORY:
             entries.append([format_id(entry_id), NULL_ARRAY])
         if len(entries) % 512 == 511:
-            yield STEP_US
+            yield
     return entries
 
 

@@ -3,8 +3,8 @@
 XACK and XACKDEL settle them, XNACK releases them, and XCLAIM and XAUTOCLAIM move idle ones to
 another consumer. Each command is parsed into a `GroupStep`, which the partition applies.
 
-In every handler, `args` begins with the key and the group. The parsers of ids are generators that
-yield their cost, because a command may have very many. `parse_for_group` runs one, and reports a
+In every handler, `args` begins with the key and the group. The parsers of ids are generators of
+steps, because a command may have very many. `parse_for_group` runs one, and reports a
 missing group before a syntax error, as Redis does.
 """
 
@@ -23,10 +23,10 @@ from node.api.redis_streams.groups import (
     id_of,
     ids_of,
 )
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.entry_changes import parse_deletion
-from node.protocols.redis.entry_ids import ID_US, format_id, parse_id, parse_range
+from node.protocols.redis.entry_ids import format_id, parse_id, parse_range
 from node.protocols.redis.group_names import (
     IDS_MAX,
     check_id_count,
@@ -48,7 +48,6 @@ from node.protocols.redis.handlers import (
     parse_integer,
     unless_missing,
 )
-from node.protocols.redis.names import NAME_US
 from node.v1.pending_pb2 import GroupStep, StepResult
 from quorumq.v1.messaging_pb2 import AckRequest
 
@@ -106,11 +105,10 @@ async def prepare_xacks(
     """
     counts = [0] * len(commands)
     errors = dict[int, Reply]()
-    pace = WorkPace()
     # For each group, maps each id to the first command that names it, in whose reply it counts.
     by_group: dict[GroupRef, dict[int, int]] = {}
     for index, args in enumerate(commands):
-        await pace.spend(NAME_US)
+        await pause_if_due()
         try:
             ref = group_ref(session, args[0], args[1])
             entries = await unless_missing(parse_for_group(session, ref, parse_entries(args[2:])))
@@ -120,7 +118,7 @@ async def prepare_xacks(
         command_of = by_group.setdefault(ref, {})
         for entry_id in ids_of(entries) if entries else ():
             command_of.setdefault(entry_id, index)
-            await pace.spend(1)
+            await pause_if_due()
     api = session.api.stream_groups
     requests = list[AckRequest]()
     for ref, command_of in by_group.items():
@@ -130,7 +128,7 @@ async def prepare_xacks(
                 requests.append(request)
                 for entry_id in pending_ids:
                     counts[command_of[entry_id]] += 1
-            await pace.spend(NAME_US + 10 * len(ids))
+            await pause_if_due()
     return [errors.get(index, count) for index, count in enumerate(counts)], requests
 
 
@@ -211,7 +209,7 @@ async def xautoclaim(session: Session, args: Sequence[bytes]) -> Reply:
 
 async def _claimed(session: Session, outcome: StepReply, step: GroupStep) -> Reply:
     if step.just_id:
-        return await session.api.work.run(mapped(format_id, ids_of(outcome.result.entries), ID_US))
+        return await session.api.work.run(mapped(format_id, ids_of(outcome.result.entries)))
     if outcome.size > UNRESERVED_BYTES_MAX:
         await session.await_room()
     return await session.api.work.run(delivered_entries(outcome, step))
@@ -232,7 +230,7 @@ def _parse_claim(args: Sequence[bytes]) -> Steps[GroupStep]:
             step.entries.seq.append(entry_id & SEQUENCE_MAX)
             count += 1
             if count % 500 == 0:
-                yield 500 * ID_US
+                yield
     check_id_count(count)
     check_options(len(args) - count)
     _parse_claim_options(step, args[4 + count :])

@@ -21,7 +21,6 @@ from node.protocols.redis.handlers import (
     Reply,
     unless_missing,
 )
-from node.protocols.redis.names import NAME_US
 from node.protocols.redis.replies import quoted, status
 from node.protocols.redis.session import DATABASES, ClientSession
 from node.v1.definitions_pb2 import RenameStreamRequest
@@ -41,7 +40,7 @@ async def find_topics(session: ClientSession, keys: Sequence[bytes]) -> list[Top
         partition = None if session.keys.partitions(name, context) else session.partition_of(key)
         return name if partition is None else partition[0]
 
-    names = await session.api.work.run(mapped(topic_name, keys, NAME_US))
+    names = await session.api.work.run(mapped(topic_name, keys))
     return await session.keys.find(names, context)
 
 

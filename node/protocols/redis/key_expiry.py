@@ -6,14 +6,14 @@ partition evaluates. A rule whose `ms` is 0 stands for PERSIST.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from functools import partial
 
 from node.api.redis_streams.entries import EXPIRED, AdmittedExpiry, Condition
 from node.api.redis_streams.keys import Topic
 from node.base.rpc.errors import ignoring
-from node.base.work.steps import weighed
+from node.base.work.pace import pause_if_due
+from node.base.work.steps import mapped
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import (
     INTEGER_MAX,
@@ -50,7 +50,6 @@ _CONDITIONS = {
     b"gt": Condition.LATER,
     b"lt": Condition.EARLIER,
 }
-_KEYS_PER_TURN = 16
 _RETENTION_ADVICE = "'quorumq topic alter --retention' limits the age of its entries"
 
 
@@ -75,11 +74,7 @@ class ExpiryChanges:
     async def prepare(self) -> None:
         """Checks the rights, before an XADD creates a stream that would then never expire."""
 
-        def cost_us(index: int) -> int:
-            _, args = self._commands[index]
-            return 3 + len(args)
-
-        steps = weighed(self._parse, range(len(self._commands)), cost_us)
+        steps = mapped(self._parse, range(len(self._commands)))
         await self._session.api.work.run(steps)
         await self.admit()
 
@@ -88,8 +83,7 @@ class ExpiryChanges:
         for key, rules in self._rules.items():
             if key not in self._admitted:
                 await self._admit(key, rules)
-            if len(self._rules) > _KEYS_PER_TURN:
-                await asyncio.sleep(0)
+            await pause_if_due()
         return self.admitted
 
     @property

@@ -14,7 +14,7 @@ from math import inf
 from node.api.context import RequestContext
 from node.api.redis_streams.keys import Topic, bookmark, key_of_stream
 from node.base.filters.globs import compile_pattern, literal_start
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
 from node.protocols.redis.names import key_of, text_starts
@@ -61,7 +61,6 @@ async def _matching(
     """Returns the matching keys of the next `count` topics from the position `after`, and the topic
     with which to continue, or None at the end."""
     context = await _begin_listing(session)
-    pace = WorkPace()
     matches = compile_pattern(pattern).fullmatch
     keys = dict[bytes, None]()  # an ordered set, as `KEY#1` may be both a stream and a partition
     name_prefixes = text_starts(literal_start(pattern))
@@ -74,8 +73,7 @@ async def _matching(
         for key in _keys_of_topic(rows.topic, matches):
             if matches(key):
                 keys[key] = None
-            cost_us = 10 + len(key) + len(key) * len(pattern) // 200
-            await pace.spend(cost_us)
+            await pause_if_due()
     return list(keys), None
 
 
@@ -83,7 +81,6 @@ async def count_keys(session: ClientSession, namespace: str, context: RequestCon
     """Counts the keys that an admitted caller may see, without waiting for recent changes."""
     # If the shared topics are too many to visit, this is their number, and each counts as one key.
     unvisited = session.keys.uncounted(namespace) if context.may_list_all() else 0
-    pace = WorkPace()
     plain_count = 0  # keys without `#`
     numbered: set[bytes] = set()  # `KEY#1` counts once, even if both a stream and a partition.
 
@@ -91,7 +88,7 @@ async def count_keys(session: ClientSession, namespace: str, context: RequestCon
         nonlocal plain_count
         keys = _keys_of_topic(topic) if context.may_list(topic.name) else []
         numbered.update(key for key in keys if b"#" in key)
-        await pace.spend(len(topic.name) + topic.partitions)
+        await pause_if_due()
         plain_count += sum(b"#" not in key for key in keys)
 
     if unvisited:

@@ -10,7 +10,6 @@ from node.api.names import NAME_BYTES_MAX, escape, unescape
 from node.protocols.redis.handlers import CommandError
 
 KEY_BYTES_MAX = 1_024
-NAME_US = 100  # The estimated cost of `name_of`. The longest key takes about eight times as much.
 # Prefixes for the keys that `escape` would refuse.
 _BINARY = "\0b"  # followed by the key, decoded as Latin-1
 _LONG = "\0h"  # followed by the key's SHA-256

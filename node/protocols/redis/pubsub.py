@@ -14,7 +14,7 @@ from typing import Any
 
 from node.api.channels import LiveMessage, LiveSubscription, Space, SpaceKind
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import Steps, mapped, weighed
+from node.base.work.steps import Steps, mapped
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import CommandError, EncodedParts, Reply, bad_subcommand
 from node.protocols.redis.session import ClientSession, as_reply
@@ -26,11 +26,6 @@ SUBSCRIBING = frozenset(
 )
 # In RESP2, a subscribed client could not tell the replies to other commands from messages.
 _WHILE_SUBSCRIBED = SUBSCRIBING | {"ping", "quit", "reset"}
-# Estimated costs, by which long commands are paced.
-_NAME_US = 5
-_PATTERN_US = 50
-_PATTERN_BYTE_US = 10
-_PART_US = 100
 _CONFIRMATIONS_PER_PART = 1_000
 
 
@@ -108,15 +103,12 @@ async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) 
             subscriber.add(form, subscription)
         return push(session.version, (form.value + b"subscribe", name), subscriber.count(form))
 
-    def cost_us(name: bytes) -> int:
-        return _PATTERN_US + _PATTERN_BYTE_US * len(name) if is_pattern else _NAME_US
-
-    await api.work.run(mapped(prepare, args, _NAME_US))
+    await api.work.run(mapped(prepare, args))
     await api.channels.check_subscribing(list(new.values()), session.channel_rights)
     try:
-        confirmations = await api.work.run(weighed(add, args, cost_us))
+        confirmations = await api.work.run(mapped(add, args))
     except RequestRefused:
-        await api.work.run(mapped(partial(subscriber.remove, form), new, _NAME_US))
+        await api.work.run(mapped(partial(subscriber.remove, form), new))
         raise
     await api.channels.announced()  # Other nodes should know of them before the client is told.
     return await api.work.run(_joined(confirmations))
@@ -133,7 +125,7 @@ async def _unsubscribe(form: Form, session: ClientSession, args: Sequence[bytes]
     if not args and not subscriber.tables[form]:
         return EncodedParts([push(session.version, (word, None), subscriber.count(form))])
     names = map(_text, args) if args else list(subscriber.tables[form])
-    confirmations = await session.api.work.run(mapped(remove, names, _NAME_US))
+    confirmations = await session.api.work.run(mapped(remove, names))
     return await session.api.work.run(_joined(confirmations))
 
 
@@ -142,7 +134,7 @@ def _joined(confirmations: list[bytes]) -> Steps[EncodedParts]:
         return b"".join(confirmations[start : start + _CONFIRMATIONS_PER_PART])
 
     starts = range(0, len(confirmations), _CONFIRMATIONS_PER_PART)
-    parts = yield from mapped(part_from, starts, _PART_US)
+    parts = yield from mapped(part_from, starts)
     return EncodedParts(parts)
 
 
@@ -154,7 +146,7 @@ async def _channels(kind: SpaceKind, session: ClientSession, args: Sequence[byte
         raise bad_subcommand("PUBSUB", args[0])
     glob = _text(args[1]) if args[1:] else "*"
     names = await session.api.channels.channels(_space(session, kind), glob, session.channel_rights)
-    return await session.api.work.run(mapped(lambda name: name.encode("latin-1"), names, 1))
+    return await session.api.work.run(mapped(lambda name: name.encode("latin-1"), names))
 
 
 async def _numsub(kind: SpaceKind, session: ClientSession, args: Sequence[bytes]) -> Reply:

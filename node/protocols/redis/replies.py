@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Any
 
 from node.base.rpc.errors import refused_of
-from node.base.work.steps import STEP_US, Steps, completed
+from node.base.work.steps import Steps, completed
 from node.protocols.redis.handlers import (
     CommandError,
     Encoded,
@@ -81,7 +81,7 @@ def encoding(reply: Reply, version: int) -> Steps[EncodedParts]:
             if len(parts) >= _PARTS_PER_STEP:
                 encoded.append(b"".join(parts))
                 parts.clear()
-                yield STEP_US
+                yield
             if type(element) is EncodedParts:
                 if sum(map(len, element)) < _COPIED_BYTES_MAX:
                     parts += element

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from node.api.topics.topology import REPLICATION_FACTOR
 from node.base.filters.globs import compile_pattern
-from node.base.work.steps import mapped, weighed
+from node.base.work.steps import mapped
 from node.protocols.redis.command import Command, find_command
 from node.protocols.redis.connection_commands import REDIS_VERSION
 from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
@@ -106,7 +106,7 @@ async def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
         "timeout": 0,
     }
     texts = [pattern.lower() for pattern in args[1:]]
-    compiling = weighed(compile_pattern, texts, lambda one: 10 * len(one))
+    compiling = mapped(compile_pattern, texts)
     patterns = await session.api.work.run(compiling)
     names = (name for name in settings if any(one.fullmatch(name.encode()) for one in patterns))
     return {name: str(settings[name]) for name in names}
@@ -175,7 +175,7 @@ async def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
         raise CommandError("ERR COMMAND INFO takes 1000 names at most")
     requested = [by_name.get(name.lower()) for name in args[1:]] or session.shared.table.values()
     return await session.api.work.run(
-        mapped(lambda command: command and _described(command), requested, 50)
+        mapped(lambda command: command and _described(command), requested)
     )
 
 

@@ -25,7 +25,7 @@ from node.protocols.connection.login import Login
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.redis.command import Command
 from node.protocols.redis.handlers import CommandError, EncodedParts, Reply
-from node.protocols.redis.names import KEY_BYTES_MAX, NAME_US, name_of
+from node.protocols.redis.names import KEY_BYTES_MAX, name_of
 from node.protocols.redis.replies import CONTAINERS, encoding, quoted
 from node.protocols.redis.subscriber import Backlogs, ChannelSubscriber, SubscribedClient
 
@@ -192,7 +192,7 @@ class ClientSession:
         numbered = [key for key in keys if b"#" in key]
         if not numbered:
             return
-        may_be_new = await self.api.work.run(mapped(self._may_be_new_partition, numbered, NAME_US))
+        may_be_new = await self.api.work.run(mapped(self._may_be_new_partition, numbered))
         if any(may_be_new):
             await self.keys.catch_up(self.new_context())
 

@@ -13,15 +13,13 @@ from enum import Enum
 from typing import Protocol
 
 from node.api.channels import ChannelApi, ChannelRights, LiveMessage, LiveSubscription, SpaceKind
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import mapped
 from node.protocols.connection.output import Output
 
 BACKLOG_BYTES_MAX = 32 << 20
 NODE_BACKLOG_BYTES_MAX = 96 << 20
 _ENTRY_BYTES = 256  # This is what each subscriber adds to a waiting message.
-_CHECK_US = 10
-_UNSUBSCRIBE_US = 5
 
 
 class Form(Enum):
@@ -93,7 +91,7 @@ class ChannelSubscriber:
     _client: SubscribedClient
     _session: SubscribedSession
     _api: ChannelApi
-    _work: PacedWork
+    _work: WorkBudget
     _backlogs: Backlogs
 
     def __post_init__(self) -> None:
@@ -135,7 +133,7 @@ class ChannelSubscriber:
         """Ends all subscriptions, and drops the waiting messages."""
         ended = list(self.subscriptions())
         self.tables = {form: {} for form in Form}
-        self._work.start(mapped(self._api.unsubscribe, ended, _UNSUBSCRIBE_US))
+        self._work.start(mapped(self._api.unsubscribe, ended))
         while self._backlog:
             self._take()
 
@@ -154,11 +152,9 @@ class ChannelSubscriber:
     def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:
         """Sends or queues a message once for each matching subscription, and returns how often."""
         rights = self._session.channel_rights
-        if rights.context.authorizer is not None:
-            message.spent_us += _CHECK_US
-            if not rights.may_receive(message.topic):
-                self._check_rights(matches, rights)
-                return 0
+        if rights.context.authorizer is not None and not rights.may_receive(message.topic):
+            self._check_rights(matches, rights)
+            return 0
         count = 0
         for subscription in matches:
             if self.is_closed or not self._has(subscription):

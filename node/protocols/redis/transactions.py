@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from node.api.redis_streams.entries import UNRESERVED_BYTES_MAX
 from node.base.rpc.errors import RequestRefused, ignoring
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import Steps, mapped, slices
 from node.protocols.redis.command import ALL_KEYS, Command
 from node.protocols.redis.entry_adding import add_atomically
@@ -131,8 +132,7 @@ async def _run_all(session: ClientSession, requests: Requests) -> Reply:
     has_written = False  # Once it is true, EXEC can no longer be reported as discarded.
     unpublished: list[int] = []  # the indexes of deferred PUBLISHes
     for at, (command, request) in enumerate(requests):
-        if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
-            await asyncio.sleep(0)
+        await pause_if_due()
         if command.name in PUBLISHING:
             unpublished.append(at)
             replies.append(None)  # `_publish` fills it in.
@@ -209,7 +209,7 @@ def _atomic_indexes(requests: Requests, first: int) -> Steps[list[int]]:
         command, request = requests[at]
         keys = command.keys_of(request)
         if (at - first) % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1 or len(keys) > 16:
-            yield _COMMANDS_PER_TURN + len(request)
+            yield
         if kind := _ATOMIC.get(command.name):
             key = keys[0]
             deletes = kind == "expire" and may_delete(command.name, request)
@@ -258,7 +258,7 @@ async def _try_commit(session: ClientSession, requests: Requests) -> Iterator[Re
         command, request = queued
         args_by_kind[_ATOMIC[command.name]].append(request[1:])
 
-    await session.api.work.run(mapped(sort_by_kind, requests, 1))
+    await session.api.work.run(mapped(sort_by_kind, requests))
     names = [command.name for command, _ in requests if command.name in EXPIRY_CHANGES]
     expiries = ExpiryChanges(session, list(zip(names, args_by_kind["expire"], strict=True)))
     await expiries.prepare()

@@ -1,6 +1,6 @@
 """Parses requests of the JSON 1.0 protocol, and renders large responses in parts.
 
-Parsing runs as `Steps`: `pass_over` yields the cost of scanning that many bytes, so that a large
+Parsing runs as `Steps`: `pass_over` ends a step after a scan of many bytes, so that a large
 request shares the event loop with others.
 """
 

@@ -12,8 +12,8 @@ else is in `protocol_data`. That is a stored format, which every later release m
         t   the DataType of each attribute whose header does not imply it, by name
         a   the attributes whose names are not allowed for headers, by name, as in a request
 
-That object is called the *details*. Functions that return `Steps` yield their estimated cost in
-microseconds, so that a large message does not stall the event loop.
+That object is called the *details*. Functions that return `Steps` work in steps, so that a large
+message does not stall the event loop.
 """
 
 from __future__ import annotations
@@ -58,7 +58,6 @@ _FORMAT = b"\x01"
 _DETAILS_AT = len(_FORMAT) + UUID_BYTES
 _DETAILS_BYTES_MAX = 3 << 20  # Escaping can double the size of a message's attributes.
 _KEY_BYTES_MAX = 16 << 10
-_HEADER_US = 10  # the estimated time to convert one header
 _CONTROL_BYTES = bytes(byte for byte in range(32) if NOT_TEXT.match(chr(byte)))
 _BROKER_PREFIX = "quorumq-"
 _DEAD_LETTER_PREFIX = "quorumq-dead-letter-"
@@ -148,7 +147,7 @@ def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> S
     message = SqsMessage(body, {})
     stored = StoredMessage(message, text, is_base64)
     if len(record.headers) > ATTRIBUTES_MAX:
-        yield _HEADER_US * len(record.headers)
+        yield
     for header in record.headers:
         is_text = header.type == pb.HEADER_TYPE_STRING and (yield from _text(header.value))
         _read_header(header, stored, is_text=bool(is_text))

@@ -57,7 +57,7 @@ def fields_of(*forms: bytes) -> Steps[Fields]:
                 node = node.setdefault(part if part != _VALUE else "", {})
             node[_VALUE] = yield from _unquoted(value)
             if len(form) > STEP_BYTES:
-                yield len(field) // 64  # the estimated microseconds
+                yield
     return root
 
 

@@ -20,10 +20,9 @@ from prometheus_client.core import Metric
 from cluster.api import Cluster, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.rpc.call import Deadline
-from node.base.work.runners import PacedItems, WorkPace
+from node.base.work.pace import in_turns, paced, pause_if_due
 from node.base.work.steps import Steps
 from node.delivery.subscriptions.readings import (
-    READ_US,
     READING_S,
     InstanceReader,
     PartitionReading,
@@ -43,8 +42,6 @@ TOPICS_SHOWN_MAX = 200
 PARTITIONS_SHOWN_MAX = 256
 NAMED_BACKLOG_MIN = 1_000
 NAMED_AGE_MS_MIN = 10_000
-_GROUPS_PER_TURN = 5_000
-_SUM_US = 3  # the estimated time for one topic, which `Steps` yield to pace the work
 
 _GROUP_GAUGES = {
     "replicas": "Replicas on this node, the controller's included.",
@@ -104,7 +101,7 @@ async def replica_metrics(
         await scrape.add_replica(local)
     if instances is not None:
         await scrape.add_instances(instances)
-    await WorkPace().run(scrape.limit_series())
+    await in_turns(scrape.limit_series())
     return [*scrape.families(), *_shared_gauges(catalog, held)]
 
 
@@ -116,7 +113,6 @@ class _Scrape:
         self._cluster = cluster
         self._catalog = catalog
         self._leaderless = leaderless
-        self._pace = WorkPace()
         self._groups: Counter[str] = Counter()  # by the keys of _GROUP_GAUGES
         # By topic name, and then by the keys of _TOPIC_GAUGES.
         self._topics: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -142,7 +138,7 @@ class _Scrape:
         reading = await self._read(topic, local) if topic and local.group.is_leader else None
         await self._add_partition(name, topic, local.raft, reading)
         if local.store.leader_term:
-            await self._pace.spend(READ_US * self._transactions.add_coordinator(local))
+            await pause_if_due()
             await self._subscriptions.add_members(local)
 
     async def add_instances(self, instances: InstanceReader) -> None:
@@ -155,7 +151,7 @@ class _Scrape:
             group_id = topic.group_ids[0]
             local = instances.router.led_here(group_id, loads=False)
             if local is None:  # It is not in memory ("parked"), or another node leads it.
-                reading = await instances.read_parked(topic, within, self._pace)
+                reading = await instances.read_parked(topic, within)
             else:
                 local.store.count_deliveries()
                 reading = await self._read(topic, local)
@@ -166,7 +162,7 @@ class _Scrape:
                 if name != OTHERS:
                     self._partitions[name, 0] = host.raft
             self._leaderless[name] += self._cluster.leader_of(catalog.host_of(group_id)) is None
-            await self._pace.spend(READ_US)
+            await pause_if_due()
 
     def _stands_out(self, reading: PartitionReading | None) -> bool:
         """Returns whether a shared topic's backlog is large or old enough for its own series."""
@@ -182,8 +178,8 @@ class _Scrape:
     async def _read(self, topic: Topic, local: LocalReplica) -> PartitionReading:
         rows: Sequence[Subscription] = ()
         if local.store.leader_term:
-            rows = await self._pace.run(self._subscriptions.rows_to_read(topic, local))
-        return await self._pace.run(read_partition(self._catalog, topic, local, rows, scans=False))
+            rows = await in_turns(self._subscriptions.rows_to_read(topic, local))
+        return await in_turns(read_partition(self._catalog, topic, local, rows, scans=False))
 
     def _add_group(self, group: Group) -> None:
         sums = self._groups
@@ -216,7 +212,7 @@ class _Scrape:
             if reading.blocking is not None:
                 self._transactions.add_blocking(name, reading.blocking)
             self._subscriptions.add(name, topic, reading.subscriptions)
-        await self._pace.spend(READ_US)
+        await pause_if_due()
 
     def limit_series(self) -> Steps[None]:
         """Moves the figures of whatever gets no series of its own to OTHERS."""
@@ -229,11 +225,11 @@ class _Scrape:
         for name, sums in self._topics.items():
             if name != OTHERS:
                 scores[name] = [sums[figure] for figure in _RANKED_TOPIC_GAUGES]
-                yield _SUM_US
+                yield
         shown = yield from most_notable(scores, TOPICS_SHOWN_MAX)
         for name in scores.keys() - shown:
             self._topics[OTHERS].update(self._topics.pop(name))
-            yield _SUM_US
+            yield
 
     def _limit_leaderless(self) -> Steps[None]:
         """Limits the series of leaderless partitions.
@@ -247,7 +243,7 @@ class _Scrape:
         for name, count in self._leaderless.items():
             limit = 2 * TOPICS_SHOWN_MAX if count and is_connected else TOPICS_SHOWN_MAX
             shown[name if len(shown) < limit else OTHERS] += count
-            yield _SUM_US
+            yield
         self._leaderless = shown
 
     def families(self) -> Iterator[Metric]:
@@ -296,7 +292,7 @@ def _shared_gauges(catalog: TopicCatalog, replicas: Iterable[LocalReplica]) -> I
 async def _count_leaderless(cluster: Cluster, catalog: TopicCatalog) -> Counter[str]:
     """Counts the leaderless partitions of the whole cluster, since no leader reports them."""
     counts: Counter[int] = Counter()
-    async for group in PacedItems(catalog.groups(), _GROUPS_PER_TURN):
+    async for group in paced(catalog.groups()):
         counts[group.owner] += cluster.leader_of(group.group_id) is None
     sums: Counter[str] = Counter()
     for topic_number in sorted(counts):

@@ -27,7 +27,7 @@ def most_notable(scores: Mapping[T, Sequence[float]], count: int) -> Steps[set[T
     for column in range(len(next(iter(scores.values())))):
         scored = {key: row[column] for key, row in scores.items() if row[column]}
         rankings.append(nlargest(count, scored, key=scored.__getitem__))
-        yield len(scores)  # Ranking a key takes about a microsecond.
+        yield
     merged = (key for same_rank in zip_longest(*rankings) for key in same_rank if key is not None)
     distinct = dict.fromkeys(chain(merged, islice(scores, count)))
     return set(islice(distinct, count))

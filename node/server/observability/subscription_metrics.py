@@ -15,10 +15,10 @@ from collections.abc import Iterator, Sequence
 
 from prometheus_client.core import Metric
 
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import Steps
 from node.delivery.kafka_groups.locator import local_readers
-from node.delivery.subscriptions.readings import READ_US, SubscriptionReading
+from node.delivery.subscriptions.readings import SubscriptionReading
 from node.partition.accounts.account import Cause
 from node.partition.accounts.balance import Balance
 from node.server.observability.families import gauge
@@ -106,7 +106,6 @@ _TOTALS = {
     *_CAUSE_GAUGES,
 }
 _NO_BALANCE = Balance(0, 0, 0, 0, 0, {})
-_GROUPS_PER_TURN = 50
 
 Labels = tuple[str, ...]  # the topic, the subscription, and perhaps a cause
 
@@ -116,7 +115,7 @@ class SubscriptionSums:
 
     An instance serves one scrape. For each partition, the caller reads the subscriptions that
     `rows_to_read` selects and passes them to `add`. It then calls `sum_up`, and last `families`.
-    Methods that return Steps yield their cost, so that the caller can pause between steps.
+    The caller can pause the methods that return Steps.
     """
 
     def __init__(self, catalog: TopicCatalog) -> None:
@@ -146,7 +145,7 @@ class SubscriptionSums:
             progress = read_progress(machine, id_in(machine, row))
             if progress.oldest_offset is not None or progress.dead_lettering_records:
                 unsettled.append(row)
-            yield READ_US
+            yield
         return unsettled
 
     async def add_members(self, local: LocalReplica) -> None:
@@ -154,7 +153,7 @@ class SubscriptionSums:
         groups_topic = self._catalog.internal_topic(GROUPS_TOPIC)
         if not (local.store.leader_term and groups_topic and groups_topic.number == local.topic):
             return
-        async for group_key, readers in PacedItems(local_readers(local), _GROUPS_PER_TURN):
+        async for group_key, readers in paced(local_readers(local)):
             for topic, member_ids in readers.items():
                 if len(self._members) < GROUPS_SHOWN_MAX:
                     self._members[topic, group_key] = len(member_ids)
@@ -173,7 +172,7 @@ class SubscriptionSums:
             topic, _ = labels
             if topic != OTHERS:
                 scores[labels] = self._scores(labels, readings, now_ms)
-                yield READ_US
+                yield
         shown = yield from most_notable(scores, SUBSCRIPTIONS_SHOWN_MAX)
         self._series["consumers"].update(self._members)
         for labels, readings in self._readings.items():
@@ -181,7 +180,7 @@ class SubscriptionSums:
                 self._add_settings(labels, readings[0].row)
             for reading in readings:
                 self._add_reading(labels if labels in shown else (OTHERS, OTHERS), reading, now_ms)
-                yield READ_US
+                yield
 
     def _scores(
         self, labels: Labels, readings: list[SubscriptionReading], now_ms: int

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from node.base.rpc.paging import after_of, page_size, token_of
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.store.metadata.listing import Scan
 from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic
@@ -25,7 +25,6 @@ R = TypeVar("R")
 
 SCANNED_NAMES_MAX = 50_000  # for one page
 NAMES_PER_ROW = 10  # Decoding the rows of a topic costs as much as scanning this many names.
-_NAME_US = 8  # the estimated time to scan one name
 _CHECK_BITS = 13
 _BOOKMARK = "\1"  # separates the last key from the bookmark in a token
 
@@ -84,16 +83,14 @@ class Page(Generic[R]):
     async def fill(self, scan: Scan[T], select: Callable[[T], Iterable[tuple[str, R]]]) -> None:
         """Adds what `select` returns for each scanned item, until the page is complete."""
         is_bounded = not is_surveyed(self._catalog)
-        pace = WorkPace()
         async for item in scan:
             if is_bounded and self._scanned_names >= SCANNED_NAMES_MAX:
                 self._stopped_at = self._catalog.topic_by_name(scan.after)
                 if self._stopped_at is not None:
                     return
-            scanned_before = self._scanned_names
             self._scanned_names += 1
             self.add(select(item))  # `select` may call `count_row`.
-            await pace.spend((self._scanned_names - scanned_before) * _NAME_US)
+            await pause_if_due()
             if len(self._items) > self.size:
                 return
 

@@ -20,8 +20,7 @@ from hashlib import blake2b
 from itertools import islice
 
 from node.base.records.sparse import keyed_records
-from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
-from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
+from node.base.work.pace import BACKGROUND_PAUSE_S, pause_if_due
 from node.partition.cleanup.compacted import CHUNK_OFFSETS
 from node.partition.commands import ADDRESSED, UNSTAMPED, Compact, EndCompaction, RecordsCompacted
 from node.partition.offset_bits import bits_at, range_bits
@@ -59,7 +58,6 @@ class CompactionPass:
         progress = store.machine.compaction
         self._store = store
         self._submit = submit
-        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         self._first = progress.clean_offset  # Earlier passes have mapped the keys below it.
         self._end = end
         # The tombstones below this offset have expired.
@@ -187,9 +185,9 @@ class CompactionPass:
                     records = keyed_records(batch, visible)
                     while record_slice := list(islice(records, _RECORDS_PER_SLICE)):
                         yield row, record_slice
-                        await self._pace.spend(len(record_slice))
-                    await self._pace.spend(len(batch) // BYTES_PER_US)
-                await self._pace.spend(STORED_BATCH_US)
+                        await pause_if_due(BACKGROUND_PAUSE_S)
+                    await pause_if_due(BACKGROUND_PAUSE_S)
+                await pause_if_due(BACKGROUND_PAUSE_S)
             first = rows[-1].next_offset if rows else end
             await asyncio.sleep(0)
 

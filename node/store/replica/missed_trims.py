@@ -17,7 +17,7 @@ from itertools import islice
 
 from cluster.api import Cluster, peer_method
 from cluster.interfaces import CorruptRow, PeerError
-from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
+from node.base.work.pace import BACKGROUND_PAUSE_S, pause_if_due
 from node.store.replica.local import LocalReplica, LocalReplicas
 from node.store.replica.rows import trimmed_ranges
 from node.store.replica.shared_store import SharedStore
@@ -31,7 +31,6 @@ _PAUSE_S_MIN = 2.0
 _PAUSE_FACTOR = 4  # A pass over very many queues takes at most a fifth of the time.
 _INSTANCES_PER_CALL = 64
 _RANGES_PER_CALL = 10_000
-_RANGE_US = 200  # the estimated time to check and delete one range
 
 
 class MissedTrims:
@@ -41,7 +40,6 @@ class MissedTrims:
         self._cluster = cluster
         self._replicas = replicas
         self._engine = cluster.platform.engine
-        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         cluster.calls.serve(_TRIMS, self._serve)
 
     async def run(self) -> None:
@@ -104,7 +102,7 @@ class MissedTrims:
                     if group.failure is not None or group.applied_index != index:
                         return
                     self._delete(local, number, first, end)
-                    await self._pace.spend(_RANGE_US)
+                    await pause_if_due(BACKGROUND_PAUSE_S)
 
     def _delete(self, local: LocalReplica, number: int, first: int, end: int) -> None:
         log = local.log

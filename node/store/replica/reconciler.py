@@ -27,6 +27,7 @@ from itertools import chain, takewhile
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError, WriteBatch
+from node.base.work.pace import paced
 from node.store.replica.attention import Attention
 from node.store.replica.identity import ReplicaIdentity, put_identity, read_identity
 from node.store.replica.local import LocalReplica, LocalReplicas
@@ -39,8 +40,6 @@ from node.store.storage.raft_log import RaftLog
 from node.store.storage.tail_cache import TailBudget
 
 logger = logging.getLogger(__name__)
-
-_GROUPS_PER_YIELD = 256
 
 
 class ReplicaReconciler:
@@ -219,9 +218,7 @@ class ReplicaReconciler:
                 self._replicas.is_catalog_current = True
         next_group_id = self._cluster.catalog.counters.next_group_id
         issued = range(CONTROLLER_GROUP_ID + 1, next_group_id)
-        for count, group_id in enumerate(chain(issued, self._stored_groups_from(next_group_id))):
-            if count % _GROUPS_PER_YIELD == 0:
-                await asyncio.sleep(0)
+        async for group_id in paced(chain(issued, self._stored_groups_from(next_group_id))):
             if self._replicas.of_raft_group(group_id) is None and self._may_have_data(group_id):
                 self._schedule((group_id,))
 

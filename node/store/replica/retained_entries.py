@@ -150,18 +150,20 @@ class RetainedEntries:
         first_unchecked = max(self._checked_end, self.first_index)
         return bool(self._released) or first_unchecked < self._log.first_index
 
-    def collect(self) -> int:
-        """Checks some entries, deletes those without references, and returns how many referrers
-        it has read. No write batch of applied entries may be pending."""
+    def collect(self) -> None:
+        """Checks some entries, and deletes those without references. No write batch of applied
+        entries may be pending."""
         batch = self._engine.new_batch()
-        checked = self._check_released(batch) if self._released else self._check_next(batch)
+        if self._released:
+            self._check_released(batch)
+        else:
+            self._check_next(batch)
         self._engine.write(batch)
         self._find_first(self.first_index)
-        return sum(len(entry.referrers) for entry in checked)
 
-    def _check_next(self, batch: WriteBatch) -> list[RetainedEntry]:
-        """Gives the next entries their first check, and returns them. It also deletes the entries
-        between them, to which nothing has ever referred."""
+    def _check_next(self, batch: WriteBatch) -> None:
+        """Gives the next entries their first check. It also deletes the entries between them,
+        to which nothing has ever referred."""
         first = max(self._checked_end, self.first_index)
         entries, end = self._read(first, self._log.first_index)
         used_sizes: dict[int, int] = {}
@@ -170,10 +172,9 @@ class RetainedEntries:
                 used_sizes[entry.entry_index] = entry.size
         self._log.delete_except(batch, first, end - 1, used_sizes)
         self._checked_end = end
-        return entries
 
-    def _check_released(self, batch: WriteBatch) -> list[RetainedEntry]:
-        """Checks some of the entries that may have lost references, and returns them."""
+    def _check_released(self, batch: WriteBatch) -> None:
+        """Checks some of the entries that may have lost references."""
         entries = self._take_released()
         ranges: list[tuple[int, int, int]] = []  # (first index, last index, bytes)
         for entry in entries:
@@ -182,7 +183,6 @@ class RetainedEntries:
                 ranges.append((index, index, entry.size + STORED_OVERHEAD_BYTES))
         if ranges:
             self._log.delete_ranges(batch, ranges)
-        return entries
 
     def _take_released(self) -> list[RetainedEntry]:
         """Removes one step's worth of ranges from `_released`, and returns their entries."""

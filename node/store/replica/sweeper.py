@@ -28,8 +28,7 @@ from node.base.background.timing import QUICK_RETRY_S, every, poll_until
 from node.base.counters import NodeCounters
 from node.base.records.ingest import BatchRefused
 from node.base.records.sparse import batch_count, shrunk
-from node.base.work.budget import BYTES_PER_US, STORED_BATCH_US
-from node.base.work.runners import BACKGROUND_PAUSE_S, WorkPace
+from node.base.work.pace import BACKGROUND_PAUSE_S, pause_if_due
 from node.partition.commands import Append
 from node.store.replica import codec
 from node.store.replica.instance import UNSWEPT, InstanceStore, unswept_name
@@ -50,7 +49,6 @@ _STEP_ROWS = 200
 _STEP_RECORDS = 5_000
 _STEP_BYTES = 1 << 20
 _INSTANCES_PER_STEP = 64
-_REFERRER_US = 10  # the estimated time to check one reference to a log entry
 _ROOM_BYTES_MIN = 64 << 20  # a rewrite takes space before RocksDB frees any
 
 
@@ -79,7 +77,6 @@ class CompactionSweeper:
         self._counters = counters
         self._damaged = damaged
         self._interval_s = interval_ms / 1000
-        self._pace = WorkPace(BACKGROUND_PAUSE_S)
         # For each shared group, the applied index at which its last complete sweep began.
         self._swept_indexes: dict[int, int] = {}
 
@@ -136,24 +133,22 @@ class CompactionSweeper:
                     return  # it may have been deleted, so nothing of it may be written
                 may_rewrite = self._has_room
                 rows, blocked = _next_rows(local.store, offset, end, local.log.first_index)
-                work_us = self._reclaim(local, rows, may_rewrite=may_rewrite)
+                self._reclaim(local, rows, may_rewrite=may_rewrite)
                 if not may_rewrite:
                     resume_offset = min(resume_offset, offset)
                 if blocked is not None:
                     resume_offset = min(resume_offset, blocked.base_offset)
                     blocked_index = blocked.entry_index
                 offset = rows[-1].next_offset if rows else end
-                await self._pace.spend(work_us)
+                await pause_if_due(BACKGROUND_PAUSE_S)
         if local.group.failure is None:
             batch = self._engine.new_batch()
             mark.put(batch, serial, resume_offset, blocked_index)
             self._engine.write(batch)
 
-    def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> int:
-        """Deletes the empty batches among `rows`, and rewrites those that have shrunk enough.
-        Returns the estimated work in microseconds."""
+    def _reclaim(self, local: LocalReplica, rows: list[RecordRow], *, may_rewrite: bool) -> None:
+        """Deletes the empty batches among `rows`, and rewrites those that have shrunk enough."""
         machine = local.store.machine
-        work_us = STORED_BATCH_US
         empty_ranges = [_EmptyRange()]  # The last is still open, and may have no rows.
         rewritten: list[tuple[Entry, int]] = []  # each new entry, and the bytes that it saves
         # Read everything first: a corrupt entry must not leave the log's sizes ahead of the disk.
@@ -161,22 +156,17 @@ class CompactionSweeper:
             empty = empty_ranges[-1]
             if machine.live_offset(row.base_offset) >= row.next_offset:
                 entry = local.log.entry(row.entry_index)
-                work_us += STORED_BATCH_US + (entry.size // BYTES_PER_US if entry else 0)
                 empty.rows.append(row)
                 empty.entry_bytes += entry.size + STORED_OVERHEAD_BYTES if entry else 0
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
             entry = local.log.entry(row.entry_index) if removed else None
-            work_us += STORED_BATCH_US
-            if entry:
-                work_us += entry.size // BYTES_PER_US + row.record_count
             if empty.rows:
                 empty_ranges.append(_EmptyRange())
             if entry is not None and may_rewrite and (data := _without(entry.data, row, removed)):
                 new = Entry.create(index=entry.index, term=entry.term, kind=entry.kind, data=data)
                 rewritten.append((new, entry.size - new.size))
         self._write_reclaimed(local, empty_ranges, rewritten)
-        return work_us
 
     def _write_reclaimed(
         self,
@@ -207,8 +197,8 @@ class CompactionSweeper:
         while local.group.failure is None and shared.retained.has_unchecked:
             if self._engine.pressure >= 1.0 or loop.time() > ends_at:
                 return
-            referrers = shared.retained.collect()
-            await self._pace.spend(STORED_BATCH_US + referrers * _REFERRER_US)
+            shared.retained.collect()
+            await pause_if_due(BACKGROUND_PAUSE_S)
 
     async def _sweep_instances(self, local: LocalReplica, shared: SharedStore) -> None:
         """Sweeps the instances that have an UNSWEPT page, unless the group has not changed."""
@@ -244,7 +234,7 @@ class CompactionSweeper:
         def load_instance() -> InstanceStore | None:
             return shared.instance(number) if is_same_replica() and shared.exists(number) else None
 
-        await self._pace.spend(STORED_BATCH_US)
+        await pause_if_due(BACKGROUND_PAUSE_S)
         if (store := load_instance()) is None:
             if is_same_replica():
                 shared.pages.put(name, None)  # The instance is deleted, so its page goes too.
@@ -261,13 +251,13 @@ class CompactionSweeper:
                 is_done &= may_rewrite
                 try:
                     rows, _ = _next_rows(store, offset, end, tail_index=OFFSET_MAX)  # no tail
-                    work_us = self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
+                    self._reclaim_pages(store, rows, may_rewrite=may_rewrite)
                 except (CorruptEntry, CorruptRow, BatchRefused) as error:
                     # A read repairs what it needs, and a trim frees the rest.
                     logger.warning("instance %d is not swept completely: %s", number, error)
                     break
                 offset = rows[-1].next_offset if rows else end
-                await self._pace.spend(work_us)
+                await pause_if_due(BACKGROUND_PAUSE_S)
         if not is_done or (store := load_instance()) is None:
             return False
         is_done = store.machine.compacted.serial == serial  # More may have been removed meanwhile.
@@ -276,14 +266,12 @@ class CompactionSweeper:
 
     def _reclaim_pages(
         self, store: InstanceStore, rows: list[RecordRow], *, may_rewrite: bool
-    ) -> int:
+    ) -> None:
         """Works like `_reclaim` for an instance."""
         machine = store.machine
         batch = self._engine.new_batch()
-        work_us = STORED_BATCH_US
         saved_bytes = 0
         for row in rows:
-            work_us += STORED_BATCH_US
             if row.base_offset >= machine.next_offset:
                 break  # A replay or a catch-up has written it ahead of the machine.
             if machine.live_offset(row.base_offset) >= row.next_offset:
@@ -291,15 +279,13 @@ class CompactionSweeper:
                 saved_bytes += row_bytes(row)
                 continue
             removed = machine.compacted.bits(row.base_offset, row.record_count)
-            if removed and may_rewrite and (data := store.stored_command(row)) is not None:
-                work_us += len(data) // BYTES_PER_US + row.record_count
-                if smaller := _without(data, row, removed):
-                    store.index.replace_command(batch, row, smaller)
-                    saved_bytes += len(data) - len(smaller)
+            data = store.stored_command(row) if removed and may_rewrite else None
+            if data is not None and (smaller := _without(data, row, removed)):
+                store.index.replace_command(batch, row, smaller)
+                saved_bytes += len(data) - len(smaller)
         if saved_bytes:
             self._engine.write(batch)
         self._counters.compaction_reclaimed_bytes += saved_bytes
-        return work_us
 
 
 def _next_rows(

@@ -11,6 +11,7 @@ import logging
 
 from cluster.api import ClusterTime, RaftRefused
 from node.base.background.timing import wait_at_most
+from node.base.work.pace import paced
 from node.partition.mirrors.table import Role
 from node.store.replica import codec
 from node.store.replica.local import LocalReplica, LocalReplicas
@@ -18,7 +19,6 @@ from node.store.replica.local import LocalReplica, LocalReplicas
 logger = logging.getLogger(__name__)
 
 _PAUSE_S = 0.1
-_PARTITIONS_PER_YIELD = 32
 
 
 class TimeCorrector:
@@ -67,11 +67,9 @@ class TimeCorrector:
 
     async def _correct_all(self, replicas: list[LocalReplica]) -> None:
         corrected = 0
-        for number, local in enumerate(replicas, 1):
+        async for local in paced(replicas):
             if local.group.is_leader and self._correct(local):
                 corrected += 1
-            if number % _PARTITIONS_PER_YIELD == 0:
-                await asyncio.sleep(0)
         if corrected:
             logger.warning("correcting the time of %d partitions after a clock jump", corrected)
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import StorageError
 from node.base.background.timing import wait_at_most
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import PartitionRouter
@@ -20,14 +20,13 @@ from node.store.replica.shared_entries import encode_changes
 from node.store.replica.shared_store import SharedStore
 from node.v1.shared_pb2 import InstanceChanges, InstanceSize
 
-_INSTANCE_US = 40  # the estimated time to measure one instance
 _SIZES_PER_ENTRY = 128
 _PROPOSAL_TIMEOUT_S = 0.5
 # After these errors, the sizes still differ from the logged ones, so the next call tries again.
 _IGNORED_ERRORS = StorageError, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
 
-async def log_instance_sizes(router: PartitionRouter, pace: WorkPace) -> None:
+async def log_instance_sizes(router: PartitionRouter) -> None:
     """Logs the changed sizes in the shared groups led here, for namespaces that have a quota."""
     pool = router.catalog.shared_groups()
     hosts = filter(None, map(router.led_here, pool.group_ids if pool else ()))
@@ -36,7 +35,7 @@ async def log_instance_sizes(router: PartitionRouter, pace: WorkPace) -> None:
         assert isinstance(shared, SharedStore)
         in_use = [number for number in shared.held if number in shared.awake]
         for numbers in slices(in_use, _SIZES_PER_ENTRY):
-            await pace.spend(_INSTANCE_US * len(numbers))
+            await pause_if_due()
             with suppress(*_IGNORED_ERRORS):
                 if sizes := list(_changed_sizes(router.catalog, shared, numbers)):
                     data = encode_changes(InstanceChanges(sizes=sizes))

@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from node.base.filters.selector import Selector
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
+from tests import work_clock
 from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.letters import REJECT, into
@@ -117,7 +119,8 @@ async def test_cancelled_messages_free_their_bytes(cluster):
 
 @pytest.mark.longer
 @with_api
-async def test_a_full_queue_applies_a_costly_selector_over_several_turns(cluster):
+async def test_a_full_queue_applies_a_costly_selector_over_several_turns(cluster, *, monkeypatch):
+    work_clock.make_costly(monkeypatch, Selector, "selects", 6_000_000)
     queue = await declared(cluster, "q", length_max=1, **REJECT)
     await alter(queue, selector=" OR ".join(["a LIKE '%ab%'"] * 100 + ["a IS NULL"]))
     assert await queue.publish(b"first") == [True]

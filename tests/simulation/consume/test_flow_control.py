@@ -8,7 +8,9 @@ import asyncio
 
 import pytest
 
+from node.messaging.live.subscribers import SpaceSubscribers
 from node.protocols.amqp import methods as m
+from tests import work_clock
 from tests.simulation.consume.floods import (
     FLOODS,
     PREFETCH,
@@ -194,7 +196,7 @@ async def keep_busy():
 
 @simulated(kind=FloodedCluster, faults=NetworkFaults.fixed_delay(1))
 async def test_a_node_that_delivers_slowly_loses_no_messages_of_qos_0(cluster, *, monkeypatch):
-    monkeypatch.setattr("node.messaging.live.subscribers._DELIVERY_US", 1_000)
+    work_clock.make_costly(monkeypatch, SpaceSubscribers, "_deliver", 1_000_000)
     monkeypatch.setattr("node.messaging.live.link._BATCH_BYTES", 100_000)
     flood = MqttCleanSession(cluster)
     await flood.open()

@@ -8,6 +8,7 @@ import pytest
 
 from node.base.filters.subjects import SubjectTrie
 from node.base.work import budget
+from tests import work_clock
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.produce.harness import lead
@@ -20,21 +21,16 @@ QUEUES, RECORDS = 20, 200
 def test_filtered_queues_share_the_budget_and_match_each_subject_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    spend, match = budget.WorkBudget.spend, SubjectTrie.match
-    spent_us: list[int] = []
+    match = SubjectTrie.match
+    spent_ns = work_clock.budget_levels(monkeypatch)
     matched: list[str] = []
-
-    def record_spending(self: budget.WorkBudget, cost_us: int) -> None:
-        spend(self, cost_us)
-        spent_us.append(self.spent_us)
 
     def record_match(self: SubjectTrie, subject: str) -> tuple[list[str], int]:
         matched.append(subject)
         return match(self, subject)
 
-    monkeypatch.setattr(budget, "ITERATION_US", 500)
-    monkeypatch.setattr(budget, "SLICE_US", 250)
-    monkeypatch.setattr(budget.WorkBudget, "spend", record_spending)
+    monkeypatch.setattr(budget, "ITERATION_NS", 500_000)
+    monkeypatch.setattr(budget, "STAGE_NS", 250_000)
     monkeypatch.setattr(SubjectTrie, "match", record_match)
 
     async def scenario(cluster: SimCluster) -> None:
@@ -56,7 +52,7 @@ def test_filtered_queues_share_the_budget_and_match_each_subject_once(
                     assert consumer.offsets(partition) == list(range(number, RECORDS, QUEUES))
 
     with_topic.run(scenario, partitions=2, nodes=1)
-    assert 500 <= max(spent_us) < 1_000
+    assert 500_000 <= max(spent_ns) < 1_000_000
     assert len(matched) == 2 * RECORDS
 
 
@@ -66,14 +62,9 @@ def test_filtered_queues_share_the_budget_and_match_each_subject_once(
 def test_one_costly_record_does_not_exceed_the_budget(
     settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    spend, spent_us = budget.WorkBudget.spend, [0]
-
-    def record_spending(self: budget.WorkBudget, cost_us: int) -> None:
-        spend(self, cost_us)
-        spent_us.append(cost_us)
-
-    monkeypatch.setattr(budget, "SLICE_US", 1_000)
-    monkeypatch.setattr(budget.WorkBudget, "spend", record_spending)
+    spent_ns = work_clock.budget_levels(monkeypatch)
+    work_clock.slow_down(monkeypatch, 100_000)
+    monkeypatch.setattr(budget, "STAGE_NS", 1_000_000)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, "q", **settings)
@@ -87,4 +78,4 @@ def test_one_costly_record_does_not_exceed_the_budget(
             assert consumer.offsets() == [1]
 
     with_topic.run(scenario, partitions=1, nodes=1)
-    assert 1_000 < max(spent_us) < 11_000
+    assert 1_000_000 < max(spent_ns) < 11_000_000

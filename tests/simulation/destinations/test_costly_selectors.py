@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.base.filters.selector import Selector
+from tests import work_clock
 from tests.simulation.stomp.harness import with_stomp
 from tests.tiers import tiered
 
@@ -36,6 +37,7 @@ def test_the_loop_runs_between_costly_evaluations(destination, options, monkeypa
                 asyncio.get_running_loop().call_soon(pending.clear)
             pending.append(self)
             counts.append(len(pending))
+            work_clock.spend(12_000_000)
         return selects(self, values)
 
     async def scenario(cluster):

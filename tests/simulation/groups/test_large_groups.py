@@ -10,6 +10,7 @@ from node.base.rpc.call import Deadline
 from node.delivery.kafka_groups import topic_patterns
 from node.delivery.kafka_groups.epoch_member import EpochMember
 from node.protocols.kafka.names import kafka_name
+from tests import work_clock
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import (
     TOPIC,
@@ -37,6 +38,7 @@ async def beat(cluster, request):
 
 def count_by_turn(monkeypatch, owner, name):
     """Returns how often a method is called in each iteration of the event loop."""
+    work_clock.make_costly(monkeypatch, owner, name, 100_000)
     counts, turn, original = Counter(), [0], getattr(owner, name)
 
     def counted(*arguments):

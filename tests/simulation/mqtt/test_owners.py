@@ -294,7 +294,7 @@ def test_connections_and_delayed_wills_outlast_the_loss_of_the_leader(owners, fa
 
 @pytest.mark.longer
 def test_a_new_leader_renews_leases_while_it_loads_the_claims(owners, monkeypatch):
-    async def slowly(items, _per_turn):
+    async def slowly(items):
         for item in items:
             await asyncio.sleep(2 * LEASE_S)  # On a busy node, thousands of claims take as long.
             yield item
@@ -302,7 +302,7 @@ def test_a_new_leader_renews_leases_while_it_loads_the_claims(owners, monkeypatc
     async def scenario(cluster):
         leader, second, _ = await owners.roles()
         kept = await owners.connect(second)
-        monkeypatch.setattr(coordinator_module, "PacedItems", slowly)
+        monkeypatch.setattr(coordinator_module, "paced", slowly)
         await cluster.nodes[leader].crash()
         await asyncio.sleep(3 * LEASE_S)
         assert kept.claim.is_held

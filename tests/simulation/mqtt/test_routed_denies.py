@@ -207,7 +207,7 @@ def test_many_denied_queues_neither_hide_a_target_nor_close_other_queues(monkeyp
                 node.broker.catalog.route_index = None  # A restart does that.
             await check(site, **expected)
 
-    monkeypatch.setattr(forwards, "_TURN_US", 1)
+    monkeypatch.setattr(forwards, "_STEPS_PER_TURN", 1)
     monkeypatch.setattr(forwards, "_NAMES_PER_LISTING", 2)
     monkeypatch.setattr(routed_denies, "FORWARDING_BINDINGS_MAX", 5)
     with_mqtt_users.run(scenario)

@@ -11,11 +11,17 @@ from node.protocols.activemq.openwire import commands as c
 from node.protocols.activemq.openwire.command_codec import encode_frame
 from node.protocols.activemq.openwire.java_text import encode_java
 from node.protocols.connection.budget import USER_INFLATIONS_MAX
+from tests import work_clock
 from tests.simulation.api.declared import Declared
 from tests.simulation.openwire.client import Thrown, properties_of, text_of
 from tests.simulation.openwire.harness import with_openwire
 
 QUEUE = c.WireQueue("orders")
+
+
+@pytest.fixture(autouse=True)
+def _costly_steps(monkeypatch):
+    work_clock.slow_down(monkeypatch)
 
 
 def compressed(client, destination, body):

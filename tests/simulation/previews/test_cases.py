@@ -15,6 +15,7 @@ from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.definitions.harness import Operator
 from tests.simulation.policies import harness
 from tests.simulation.previews.site import import_file
+from tests.work_clock import TICK_NS
 
 pytestmark = pytest.mark.longer
 
@@ -85,7 +86,7 @@ async def test_messages_that_dead_letters_displace_count(root):
 async def test_a_backlog_that_is_too_large_gets_an_upper_bound(root, *, monkeypatch):
     route = {"dead_letter_exchange": "dead", "dead_letter_routing_key": "bound"}
     assert not (await impact_of(root, length_max=1, **route)).may_delete_data
-    monkeypatch.setattr(losses, "WORK_US_MAX", 20)
+    monkeypatch.setattr(losses, "WORK_NS_MAX", TICK_NS)
     impact = await impact_of(root, length_max=1, **route)
     assert impact.may_delete_data
     assert described_loss(impact).startswith("deletes up to 4 messages")
@@ -184,13 +185,13 @@ async def test_a_setting_that_nobody_has_listed_is_not_evaluated(root, *, monkey
     assert (await impact_of(root, length_max=1, **TO_TARGET)).deleted_messages == 4
 
 
-@pytest.mark.parametrize("work_us_max", [losses.WORK_US_MAX, 20], ids=["read", "unread"])
+@pytest.mark.parametrize("work_ns_max", [losses.WORK_NS_MAX, TICK_NS], ids=["read", "unread"])
 @with_client(nodes=1)
 async def test_a_dead_letter_topic_is_a_destination_too(
-    cluster, client, *, monkeypatch, work_us_max
+    cluster, client, *, monkeypatch, work_ns_max
 ):
     root = Operator(cluster, client, None)
-    monkeypatch.setattr(losses, "WORK_US_MAX", work_us_max)
+    monkeypatch.setattr(losses, "WORK_NS_MAX", work_ns_max)
     await client.admin.create_topic("work")
     await client.admin.create_subscription("work", "jobs", kind="queue", dead_letter_topic="dead")
     await Declared(cluster, "work").publish(*numbers(5), key=b"same")

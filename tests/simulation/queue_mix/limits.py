@@ -57,7 +57,11 @@ LIMITS = {
         needs=("dead_letters",),
     ),
     "budget": Limit(
-        [(budget, "SLICE_US", 60), (budget, "ITERATION_US", 150), (leader_link, "SLICE_US", 0)],
+        [
+            (budget, "STAGE_NS", 60_000),
+            (budget, "ITERATION_NS", 150_000),
+            (leader_link, "LARGE_BYTES", 0),
+        ],
         lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
         needs=("filter",),
     ),

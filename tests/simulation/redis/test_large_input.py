@@ -19,9 +19,15 @@ from node.protocols.redis.parser import CommandParser
 from node.protocols.redis.replies import encoding
 from node.store.metadata.partition_router import propose
 from node.v1.entries_pb2 import EntryPage
+from tests import work_clock
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.integration.backups import values
 from tests.simulation.redis.harness import decode_reply, encode_command, with_redis
+
+
+@pytest.fixture(autouse=True)
+def _costly_steps(monkeypatch):
+    work_clock.slow_down(monkeypatch)
 
 
 @with_redis(nodes=1)

@@ -62,7 +62,7 @@ async def test_mqtt_deliveries_wait_until_the_node_has_followed_the_deny_entries
     for client in ann, device:
         await client.subscribe("#")
     with monkeypatch.context() as stalled:
-        stalled.setattr(forwards, "_TURN_US", 0)
+        stalled.setattr(forwards, "_STEPS_PER_TURN", 0)
         site.cluster.brokers()[0].catalog.route_index = None  # Loading a checkpoint does that.
         await queue(site, "pay", message_ttl_ms=1, **to_queue("dead"))
         request = routing_pb2.PublishRequest(records=[{"subject": "pay"}])

@@ -9,6 +9,7 @@ import pytest
 
 from node.base.work import budget
 from node.protocols.amqp import methods as m
+from tests import work_clock
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.mqtt.harness import with_mqtt
@@ -127,14 +128,7 @@ async def test_large_copies_are_delivered_in_turns(cluster, *, monkeypatch):
     for name in await bound_queues(channel, 8):
         await channel.consume(name)
     await asyncio.sleep(1)
-    spend = budget.WorkBudget.spend
-    spent_us = []
-
-    def record_spending(self, cost_us):
-        spend(self, cost_us)
-        spent_us.append(self.spent_us)
-
-    monkeypatch.setattr(budget.WorkBudget, "spend", record_spending)
+    spent_ns = work_clock.budget_levels(monkeypatch)
     await with_confirms(cluster, [bytes(budget.LARGE_BYTES)])
     await channel.take(8)
-    assert budget.SLICE_US <= max(spent_us) <= 2 * budget.ITERATION_US
+    assert budget.STAGE_NS <= max(spent_ns) <= 2 * budget.ITERATION_NS

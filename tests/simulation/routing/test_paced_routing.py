@@ -19,7 +19,7 @@ from tests.simulation.routing.exchanges import BINDINGS, SHARED, RoutingCaller, 
 
 @pytest.fixture(autouse=True)
 def _small_budget(monkeypatch):
-    monkeypatch.setattr(budget, "ITERATION_US", 1_000)
+    monkeypatch.setattr(budget, "ITERATION_NS", 1_000_000)
 
 
 async def most_per_turn(work, counted):

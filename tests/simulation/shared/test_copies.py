@@ -6,7 +6,6 @@ import pytest
 
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
 from node.delivery.subscriptions.readings import InstanceReader
@@ -240,7 +239,7 @@ async def test_statistics_accounts_and_quotas_follow_the_copies(cluster):
 
     async def read(reader):
         topics = map(broker.catalog.topic, copies.numbers)
-        return [await reader.read_parked(topic, Deadline(5), WorkPace()) for topic in topics]
+        return [await reader.read_parked(topic, Deadline(5)) for topic in topics]
 
     followed = await read(InstanceReader(broker.router))
     await copies.send(b"a", b"b")

@@ -3,7 +3,13 @@
 import pytest
 
 from node.protocols.connection.intake import Intake
+from tests import work_clock
 from tests.simulation.stomp.harness import with_stomp
+
+
+@pytest.fixture(autouse=True)
+def _costly_steps(monkeypatch):
+    work_clock.slow_down(monkeypatch)
 
 
 @pytest.mark.longer

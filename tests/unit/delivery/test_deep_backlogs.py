@@ -12,6 +12,7 @@ from cluster import features
 from node.base.work import budget
 from node.delivery.queue.scheduling import ready_bytes, scheduler, timetable
 from node.delivery.queue.scheduling.backlog import BacklogIndex
+from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
 from node.delivery.queue.scheduling.ready_bytes import ReadyBytes
 from node.log.produce.overflow import Overflow
@@ -61,11 +62,15 @@ def survivors(records, elapsed_ms):
 
 @pytest.fixture
 def costs(monkeypatch):
-    spent, spend = [], budget.WorkBudget.spend
-    monkeypatch.setattr(
-        budget.WorkBudget, "spend", lambda self, us: spent.append(us) or spend(self, us)
-    )
-    return spent
+    """Lists the sizes, in records, of the batches whose records or columns are read."""
+    sizes = []
+
+    def counting(read):
+        return lambda self, stored: sizes.append(stored.record_count) or read(self, stored)
+
+    for name in ("records", "columns"):
+        monkeypatch.setattr(BatchReader, name, counting(getattr(BatchReader, name)))
+    return sizes
 
 
 async def test_order_and_expiry_hold_far_beyond_the_limit_of_rows(tmp_path, monkeypatch, costs):
@@ -104,6 +109,7 @@ async def test_a_fixed_ttl_with_slow_arrivals_over_days(tmp_path, costs):
 
 async def test_the_rows_of_an_earlier_version_are_merged(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "QUEUE_ROWS_MAX", 2_000)
+    monkeypatch.setattr(budget, "STAGE_NS", 20_000)
     q = declared(tmp_path, OLD_VERSION, priority_max=2)
     records = await fill(q, 6_000)
     assert q.queue.row_count > 1_000
@@ -163,7 +169,7 @@ async def test_a_jump_of_the_clocks_spares_only_the_older_records_of_a_row(tmp_p
 async def test_exactly_the_unexpired_records_wait_and_count(tmp_path, monkeypatch, seed):
     """Mixes TTLs with merged retries, changed policies, rejected updates and new leaders."""
     random = Random(seed)
-    monkeypatch.setattr(budget, "SLICE_US", random.choice((60, 5_000)))
+    monkeypatch.setattr(budget, "STAGE_NS", random.choice((60_000, 5_000_000)))
     monkeypatch.setattr(timetable, "WHOLE_TIMETABLES_MAX", 0)
     monkeypatch.setattr(timetable, "TIMES_KEPT", random.choice((1, 256)))
     q = declared(tmp_path, priority_max=2)
@@ -242,8 +248,8 @@ async def test_random_delays_keep_order_and_expiry_beyond_the_limit_of_rows(tmp_
 async def test_the_first_delivery_of_a_new_leader_does_not_follow_the_backlog(
     tmp_path, monkeypatch, costs, rules
 ):
-    monkeypatch.setattr(budget, "SLICE_US", 500)
-    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 1_000)
+    monkeypatch.setattr(budget, "STAGE_NS", 100_000)
+    monkeypatch.setattr(ready_bytes, "AWAITED_SLICES_MAX", 2)
     monkeypatch.setattr(scheduler, "UNCLASSIFIED_RECORDS_MAX", 1_000)
     failover_costs = []
     for batches in (40, 400):
@@ -256,12 +262,13 @@ async def test_the_first_delivery_of_a_new_leader_does_not_follow_the_backlog(
         while not (leased := await q.update(1)):
             assert q.has_more_work
         assert leased == [0]
-        failover_costs.append(sum(costs))
+        failover_costs.append(sum(costs) + 50)  # The delivery itself reads a batch.
     assert failover_costs[1] < 2 * failover_costs[0]
 
 
 async def test_a_new_leader_evicts_once_it_has_measured_a_deep_backlog(tmp_path, monkeypatch):
-    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 0)
+    monkeypatch.setattr(budget, "STAGE_NS", 100_000)
+    monkeypatch.setattr(ready_bytes, "AWAITED_SLICES_MAX", 0)
     q = declared(tmp_path, length_bytes_max=12_000)
     await fill(q, 12_000)
     q.change_leader()
@@ -276,7 +283,8 @@ async def test_a_new_leader_evicts_once_it_has_measured_a_deep_backlog(tmp_path,
 async def test_a_new_leader_admits_what_must_fit_while_it_measures(
     tmp_path, monkeypatch, limit, verdicts
 ):
-    monkeypatch.setattr(ready_bytes, "AWAITED_US_MAX", 0)
+    monkeypatch.setattr(budget, "STAGE_NS", 100_000)
+    monkeypatch.setattr(ready_bytes, "AWAITED_SLICES_MAX", 0)
     q = declared(tmp_path, length_bytes_max=limit, overflow=QUEUE_OVERFLOW_REJECT_PUBLISH)
     await fill(q, 12_000)
     q.change_leader()

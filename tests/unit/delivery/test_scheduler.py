@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from node.base.work.budget import ITERATION_US, WorkBudget
+from node.base.work.budget import WorkBudget
 from node.delivery.queue.leader.lease_expiry import LeaseExpiry
 from node.delivery.queue.scheduling import key_order
 from node.delivery.queue.scheduling.consumers import Supply
@@ -200,7 +200,7 @@ async def test_deferred_work_takes_updates_across_iterations() -> None:
 
     def work(name: str) -> None:
         ran.append(name)
-        budget.spend(ITERATION_US)
+        budget.spend_ahead(1)
         if len(ran) < 5:
             budget.defer(lambda: work(name))
 

@@ -110,7 +110,7 @@ async def test_exactly_the_deliverable_records_are_leased(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random = Random(seed)
-    monkeypatch.setattr(budget, "SLICE_US", random.choice((20, 100, 5_000)))
+    monkeypatch.setattr(budget, "STAGE_NS", random.choice((20_000, 100_000, 5_000_000)))
     monkeypatch.setattr(classification, "ROW_OFFSETS_MAX", random.choice((16, 4_096)))
     monkeypatch.setattr(open_rows, "ROW_OFFSETS_MAX", classification.ROW_OFFSETS_MAX)
     monkeypatch.setattr(timetable, "WHOLE_TIMETABLES_MAX", random.choice((0, 100)))

@@ -54,7 +54,7 @@ async def test_key_order_refuses_overflow_while_its_consumers_are_busy(tmp_path)
 
 @pytest.mark.longer
 async def test_unwanted_records_evict_nothing_while_keys_are_indexed(tmp_path, monkeypatch):
-    monkeypatch.setattr(budget, "SLICE_US", 60)
+    monkeypatch.setattr(budget, "STAGE_NS", 60_000)
     q = ScheduledQueue(tmp_path, ordered_by_key=True, subject_filter="job")
     for key in range(200):
         q.produce([Record(key=b"%d" % key, subject="job")])

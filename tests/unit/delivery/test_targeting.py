@@ -231,10 +231,10 @@ async def test_random_updates_keep_the_rules_and_strand_nothing(
 ) -> None:
     random = Random(seed)
     monkeypatch.setattr(available, "BLOCK_OFFSETS", 16)
-    monkeypatch.setattr(scan, "_STEP_US", 20)
+    monkeypatch.setattr(scan, "_STEP_NS", 20_000)
     monkeypatch.setattr(scan, "_MATCHES_AHEAD_MAX", 3)
     monkeypatch.setattr(scan, "_BEHIND_ROWS_MAX", random.choice([2, 1_000]))
-    monkeypatch.setattr(budget, "SLICE_US", random.choice([60, 5_000]))
+    monkeypatch.setattr(budget, "STAGE_NS", random.choice([60_000, 5_000_000]))
     is_tight = random.random() < 0.2
     monkeypatch.setattr(groups, "DIVERTED_BYTES_MAX", 1_000 if is_tight else 1 << 20)
     queue = TargetedQueue(tmp_path, message_groups=seed % 3 > 0)

@@ -2,7 +2,6 @@
 
 import asyncio
 from dataclasses import dataclass
-from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -11,13 +10,14 @@ from node.api.auth.quotas import Traffic
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import UserShares
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.protocols.connection import budget as budget_module
 from node.protocols.connection.budget import MemoryBudget, NodeInput
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.sending import SendingBudget
 from node.protocols.connection.transit_bytes import TransitBytes
 from node.protocols.http.transfers import BodyTransfer, TransferBudget
+from tests import work_clock
 
 
 @dataclass(eq=False)
@@ -78,8 +78,9 @@ async def test_http_bodies_of_unknown_callers_leave_room_for_users():
     assert budget.shares.held == {"ada": 50_000, "bob": 100_000}
 
 
-async def test_costly_connections_take_one_turn_per_iteration():
-    turns = InputTurns(count(step=0.02).__next__)
+async def test_costly_connections_take_one_turn_per_iteration(monkeypatch):
+    work_clock.slow_down(monkeypatch, 20_000_000)
+    turns = InputTurns()
     budget = MemoryBudget(SendingBudget(NodeCounters()), NodeInput(), receiving_bytes_max=100)
     connections = [Holder("") for _ in range(4)]
     transport = SimpleNamespace(is_closing=lambda: True)
@@ -91,8 +92,9 @@ async def test_costly_connections_take_one_turn_per_iteration():
         await asyncio.sleep(0)
 
 
-async def test_parsing_in_tasks_takes_one_turn_per_iteration():
-    turns, done = InputTurns(count(step=0.02).__next__), []
+async def test_parsing_in_tasks_takes_one_turn_per_iteration(monkeypatch):
+    work_clock.slow_down(monkeypatch, 20_000_000)
+    turns, done = InputTurns(), []
     calls = [asyncio.create_task(turns.call(lambda n=n: done.append(n))) for n in range(4)]
     await asyncio.sleep(0)
     calls.pop(1).cancel()
@@ -105,17 +107,18 @@ async def test_parsing_in_tasks_takes_one_turn_per_iteration():
 
 
 async def test_long_work_begins_at_once_and_then_runs_one_piece_at_a_time():
-    turns, done = InputTurns(count(step=0.004).__next__), []
+    turns, done = InputTurns(), []
 
     def steps(name, length):
         for _ in range(length):
             done.append(name)
-            yield 0
+            work_clock.spend(4_000_000)
+            yield
         if name == "b":
             raise ValueError(name)
         return name
 
-    work = (turns.finish(steps(*one)) for one in (("a", 9), ("b", 3), ("c", 0)))
+    work = (turns.run(steps(*one)) for one in (("a", 9), ("b", 3), ("c", 0)))
     a, b, c = await asyncio.gather(*work, return_exceptions=True)
     assert (a, type(b), c) == ("a", ValueError, "c")
     assert "".join(done) == "aaaaaabaaabb"

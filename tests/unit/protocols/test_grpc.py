@@ -13,7 +13,7 @@ import pytest
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Handler
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.protocols.grpc.adapter import GrpcAdapter
 from quorumq.channel import Kind, Method
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from node.api.auth import logins
 from node.api.auth.permissions import AuthMethod, Principal
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import InputTurns
+from node.base.work.budget import InputTurns
 from node.local_node import free_ports
 from node.protocols.http import transfers
 from node.protocols.http.connection import ApiConnection

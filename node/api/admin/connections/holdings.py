@@ -15,7 +15,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.consumer_stream import SessionRequest
 from node.delivery.kafka_groups.locator import CoordinatorLocator
 from node.delivery.subscriptions.consumer_views import ConsumerViews
@@ -25,7 +25,6 @@ from node.v1 import consume_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
 _COUNT_TIMEOUT_S = 0.5
-_CONNECTIONS_PER_TURN = 250
 _GONE = ("SESSION_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND")
 
 _QueuePartition = tuple[str, int]  # a subscription id and a partition
@@ -51,7 +50,7 @@ class Holdings:
         by_partition: dict[_QueuePartition, list[PulledLease]] = {}
         by_subscription: dict[str, _DeliveredCounts] = {}
         holders = (client for client in clients if client.leases or client.streams)
-        async for client in PacedItems(holders, _CONNECTIONS_PER_TURN):
+        async for client in paced(holders):
             _add_by_partition(client.leases or (), by_partition)
             for stream in client.streams:
                 has_received_more = stream.counted_at != client.delivered

@@ -26,6 +26,7 @@ from node.api.admin.connections.model import (
 )
 from node.api.auth.quotas import PrincipalQuotas, Traffic
 from node.base.rpc.call import Deadline
+from node.base.work.pace import pause_if_due
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.workers import worker_of
 from node.v1 import connections_pb2 as own
@@ -36,7 +37,6 @@ logger = logging.getLogger(__name__)
 DESCRIBED_CONSUMERS_MAX = 1_000
 CLOSE_S = 5.0
 _SOURCES_MAX = 5
-_ITEMS_PER_TURN = 250
 _CONSUMER_FIELDS = [field.name for field in fields(ConsumerState)]
 
 # This returns the name of the queue that a topic and a subscription form, or an empty string.
@@ -105,8 +105,7 @@ class LocalConnections:
                 page.items.add(key=key, connection=infos[number])
             else:
                 page.items.add(key=key, consumer=_consumer_info(consumer, infos[number]))
-            if len(page.items) % _ITEMS_PER_TURN == 0:
-                await asyncio.sleep(0)
+            await pause_if_due()
         return page
 
     async def describe(
@@ -163,7 +162,6 @@ class LocalConnections:
         name_queue: QueueNamer,
     ) -> AsyncIterator[_Listed]:
         node_id = self.router.node_id
-        items_in_turn = 0
         lists_consumers = query.lists_consumers
         most_held_first = query.most_held_first
         for number, connection in admitted:
@@ -172,7 +170,6 @@ class LocalConnections:
             if lists_consumers:
                 has_text = selection.has_text(connection_id, connection)
                 for index, consumer in enumerate(consumers):
-                    items_in_turn += 1
                     if selection.matches_consumer(consumer, has_text):
                         key = 0, node_id, number, index
                         yield _Listed(key, number, connection, consumer)
@@ -180,10 +177,7 @@ class LocalConnections:
                 rank = -connection.held_messages() if most_held_first else 0
                 key = rank, node_id, number, 0
                 yield _Listed(key, number, connection, None)
-            items_in_turn += 1
-            if items_in_turn >= _ITEMS_PER_TURN:
-                items_in_turn = 0
-                await asyncio.sleep(0)
+            await pause_if_due()
 
     def _info(
         self, number: int, connection: LiveConnection, name_queue: QueueNamer

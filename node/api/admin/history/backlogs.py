@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from operator import attrgetter
 
-from node.api.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample
+from node.api.admin.cluster_sample import ClusterSample
 from node.api.admin.history import points
 from node.api.admin.history.points import UNKNOWN
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.model import Subscription
 from node.v1 import monitoring_pb2 as own
@@ -119,7 +119,7 @@ class BacklogMeter:
         lists those with failures first, and the others by backlog."""
         point.omits_subscriptions = sample.omitted > 0
         room = points.SUBSCRIPTIONS_MAX
-        async for figures in PacedItems(sample.subscriptions, ITEMS_PER_TURN):
+        async for figures in paced(sample.subscriptions):
             if not (figures.is_partial or figures.backlog_records or figures.leased_records):
                 continue
             if not room:
@@ -137,7 +137,7 @@ class BacklogMeter:
         self, point: own.HistoryPoint, sample: ClusterSample, elapsed_s: float
     ) -> None:
         appended: dict[_Names, tuple[int, ...] | None] = {}
-        async for figures in PacedItems(sample.topics, ITEMS_PER_TURN):
+        async for figures in paced(sample.topics):
             is_complete = figures.reported_partitions == figures.partitions
             appended[figures.name, ""] = (figures.appended_records,) if is_complete else None
         rates = await _rates(appended, self._topic_counts, (TOPIC_RATE,), elapsed_s)
@@ -152,7 +152,7 @@ class BacklogMeter:
     ) -> None:
         counts = {
             (figures.topic, figures.name): None if figures.is_partial else _flow_counts_of(figures)
-            async for figures in PacedItems(sample.subscriptions, ITEMS_PER_TURN)
+            async for figures in paced(sample.subscriptions)
         }
         rates = await _rates(counts, self._subscription_counts, SUBSCRIPTION_RATES, elapsed_s)
         self._subscription_counts = counts
@@ -179,7 +179,7 @@ async def _rates(now: _Counts, before: _Counts, series: Sequence[str], seconds: 
     """Returns the change per second of each count that has changed. `series` names the rates.
     A rate is UNKNOWN if either count is missing, or if the count has fallen."""
     rates: _Rates = {}
-    async for names, counts in PacedItems(list(now.items()), ITEMS_PER_TURN):
+    async for names, counts in paced(list(now.items())):
         earlier = before.get(names)
         if counts is None or earlier is None or seconds <= 0:
             rates[names] = dict.fromkeys(series, UNKNOWN)

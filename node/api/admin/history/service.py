@@ -7,7 +7,6 @@ A figure that a scope lacks is 0, and one that could not be measured is UNKNOWN.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 
@@ -20,6 +19,7 @@ from node.api.admin.history.store import HistoryStore
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request, check_within
+from node.base.work.pace import pause_if_due
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.v1.monitoring_pb2 import HistoryPoint
 from quorumq.v1 import admin_pb2 as pb
@@ -29,7 +29,6 @@ RANGE_MS_MAX = COARSE.step_ms * COARSE.length
 VALUES_MAX = 360  # in a series; beyond that, each value combines several slots
 
 _FETCH_TIMEOUT_S = 4.0
-_SLOTS_PER_TURN = 20
 _SUMMED = ("backlog_records", "leased_records")
 
 # Returns the figures of a point that a request asks for, or None if the point lacks them.
@@ -93,8 +92,7 @@ class AdminHistory:
             stored = (self._store.get(tier, slot) for slot in step_slots)
             selected = (select(point) for point in stored if point is not None)
             table.add_step([figures for figures in selected if figures is not None])
-            if first % _SLOTS_PER_TURN < slots_per_value:  # once in every _SLOTS_PER_TURN slots
-                await asyncio.sleep(0)
+            await pause_if_due()
         response.is_recorded.extend(table.is_recorded)
         for name in sorted(table.series):
             response.series.add(name=name, values=table.series[name])

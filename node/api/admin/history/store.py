@@ -14,7 +14,7 @@ from cluster.interfaces import CorruptRow, StorageError
 from node.api.admin.history.points import COARSE, FINE, Tier
 from node.base.rpc.call import Deadline
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.store.storage import keys
 from node.v1 import monitoring_pb2 as own
 
@@ -24,7 +24,6 @@ _PUT = peer_method("history.put", own.HistoryPoints, Empty)
 _GET = peer_method("history.get", own.HistorySlots, own.HistoryPoints)
 _TIERS = {tier.step_ms: tier for tier in (FINE, COARSE)}
 _PAGE_POINTS = 50
-_SLOTS_PER_TURN = 50
 _PEER_TIMEOUT_S = 2.0
 _ROOM_BYTES_MIN = 16 << 20
 
@@ -63,8 +62,7 @@ class HistoryStore:
 
     async def fetch(self, tier: Tier, slots: Sequence[int], deadline: Deadline) -> None:
         """Copies the points that this member lacks from other nodes, as far as time allows."""
-        paced = PacedItems(slots, _SLOTS_PER_TURN)
-        missing = {slot: None async for slot in paced if self.get(tier, slot) is None}
+        missing = {slot: None async for slot in paced(slots) if self.get(tier, slot) is None}
         for node_id in self._others():
             after = -1
             while deadline.left_s():
@@ -105,7 +103,7 @@ class HistoryStore:
     async def _serve_get(self, request: own.HistorySlots) -> own.HistoryPoints:
         page = own.HistoryPoints()
         tier = _TIERS.get(request.step_ms)
-        async for slot in PacedItems(request.slots, _SLOTS_PER_TURN):
+        async for slot in paced(request.slots):
             if tier is None or len(page.points) == _PAGE_POINTS:
                 break
             if (point := self.get(tier, slot)) is not None:

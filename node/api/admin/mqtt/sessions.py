@@ -13,7 +13,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
 from node.base.rpc.paging import page_size
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.messaging.mqtt.routing.subscriptions import stored_filters
 from node.messaging.mqtt.sessions.names import SESSION_PREFIX, client_id_of, session_key
 from node.messaging.mqtt.sessions.service import NEVER_EXPIRES, PersistentSessions, SessionView
@@ -30,8 +30,6 @@ LISTED_SUBSCRIPTIONS_MAX = 10
 
 _PAGE_SESSIONS_MAX = 200  # Each listed session has to be loaded by its leader.
 _COUNTS_TIMEOUT_S = 3.0  # A session without a leader must not hide the others.
-_SESSION_US = 50
-_SUBSCRIPTION_US = 3
 
 _SessionRequest = pb.DescribeMqttSessionRequest | pb.DeleteMqttSessionRequest
 
@@ -120,7 +118,6 @@ class SessionAdmin:
         deadline = Deadline(min(_COUNTS_TIMEOUT_S, Deadline.of(context).left_s()))
         views = await ask_all(queues, lambda queue: self.sessions.describe(queue, deadline))
         described = []
-        pace = WorkPace()
         for queue, view in zip(queues, views, strict=True):
             if not self.catalog.is_deleted(queue.subscription_id):
                 session = _session(queue, subscriptions_max)
@@ -129,7 +126,7 @@ class SessionAdmin:
                     session.error.CopyFrom(view.error)
                 else:
                     session.MergeFrom(self._figures(view))
-                await pace.spend(_SESSION_US + _SUBSCRIPTION_US * session.subscription_count)
+                await pause_if_due()
         return described
 
     def _figures(self, view: SessionView) -> pb.MqttSession:

@@ -15,6 +15,7 @@ from node.api.admin.trace.causes import (
 )
 from node.api.admin.trace.waits import Subject, prepared_waits, queue_waits, transaction_waits
 from node.base.records.batches import records_of
+from node.base.work.pace import paced
 from node.delivery.dead_letters import provenance
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.queue.coverage import is_excluded, precedes_start
@@ -42,7 +43,6 @@ from quorumq.v1 import messaging_pb2, records_pb2
 from quorumq.v1.queues_pb2 import REMOVAL_CAUSE_CANCELLATION
 
 RECORD_BYTES_MAX = 16_384
-_ROWS_PER_TURN = 10_000
 _CONSUMED = (
     "The topic deletes records soon after they are settled, so this is normal after an ack, and"
     " also after a record has expired or was dead-lettered."
@@ -393,11 +393,9 @@ async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
     if offset < queue.cursor:
         # Rows are immutable, so these copies stay consistent while the loop runs in between.
         for table in [dict(table) for table in queue.tables]:
-            for number, (row_id, row) in enumerate(table.items(), start=1):
+            async for row_id, row in paced(table.items()):
                 if row.base_offset <= offset and within(row, offset, 1):
                     return row_id, row
-                if number % _ROWS_PER_TURN == 0:
-                    await asyncio.sleep(0)
     return 0, Waiting(offset, 1, History(), 0)
 
 

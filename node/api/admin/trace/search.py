@@ -15,6 +15,7 @@ from node.api.admin.scans import BATCH_COST_BYTES, STEP_S
 from node.base.records.batches import records_of
 from node.base.records.ingest import FEATURES
 from node.base.rpc.call import Deadline
+from node.base.work.pace import pause_if_due
 from node.delivery.dead_letters.letters import encoded
 from node.delivery.dead_letters.provenance import append_of, details_of, redrive_of
 from node.partition.machine import PartitionMachine
@@ -31,9 +32,6 @@ from quorumq.v1.queues_pb2 import DeathOrigin
 LETTER_BYTES_MAX = 64 << 20
 COPY_BATCHES_MAX = 100_000
 _BATCHES_PER_TURN = 500
-
-_RECORDS_PER_TURN = 2_000
-_BYTES_PER_TURN = 256 << 10
 
 
 async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanResponse:
@@ -52,7 +50,6 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
     # `end` moves down a batch at a time. The offsets from there on have been scanned.
     end = min(request.position or store.machine.visible_end, store.machine.visible_end)
     scanned.end_offset = end
-    bytes_at_last_turn = 0
     fetcher = Fetcher()
     while (last := _last_before(store.machine, end)) is not None:
         if (row := await fetcher.read(store.find, last)) is None:
@@ -72,9 +69,7 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
             or not within.left_s()
         ):
             break
-        if response.scanned_bytes - bytes_at_last_turn >= _BYTES_PER_TURN:
-            bytes_at_last_turn = response.scanned_bytes
-            await asyncio.sleep(0)
+        await pause_if_due()
     scanned.first_offset = end
     scanned.remaining_records = store.machine.count_records(0, end)
     return response
@@ -109,8 +104,7 @@ async def _search_batch(
                 response.offsets.append(offset)
                 if len(response.offsets) >= request.matches_max:
                     return offset
-        if offset % _RECORDS_PER_TURN == 0:
-            await asyncio.sleep(0)
+        await pause_if_due()
     return first
 
 
@@ -132,7 +126,6 @@ async def find_letter(
     response = own.LinkResponse(has_gaps=_may_have_removed(store.machine, position))
     mark = _mark_of(request)
     scanned_bytes = 0
-    turns = 0
     fetcher = Fetcher()
     while batches := await fetcher.read(store.read, position, bytes_max=0):
         if scanned_bytes >= LETTER_BYTES_MAX or not within.left_s():
@@ -143,9 +136,7 @@ async def find_letter(
             break
         position = stored.row.next_offset
         scanned_bytes += len(stored.batch) + BATCH_COST_BYTES
-        if scanned_bytes // _BYTES_PER_TURN > turns:
-            turns = scanned_bytes // _BYTES_PER_TURN
-            await asyncio.sleep(0)
+        await pause_if_due()
     return response
 
 

@@ -16,7 +16,7 @@ from node.api.admin.trace.operations import TraceOperations, unavailable
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.provenance import former_id, is_from
 from node.delivery.dead_letters.targets import TargetFinder
 from node.store.metadata.mirrors.tables import MirrorTables
@@ -33,7 +33,6 @@ REDRIVES_MAX = 10
 LINK_PARTITIONS_MAX = 16  # that are searched for a routed dead letter, or for a copy
 # A dead letter is dated by another leader, whose clock may be behind that of the record's.
 _CLOCK_MARGIN_MS = 60_000
-_SUBSCRIPTIONS_PER_TURN = 500
 _MAY_BE_GIVEN_UP = (
     "It may have been dead-lettered. No dead letter was found, but one can be deleted once the"
     " dead-letter queue has acknowledged it."
@@ -291,7 +290,7 @@ class Tracer:
         groups: dict[int, Topic] = {}  # the Raft groups of the partitions that may hold the copy
         shared = await surveyed_shared(self._catalog)
         rows = [*self._catalog.subscriptions(), *(r for one in shared for r in one.subscriptions)]
-        async for row in PacedItems(rows, _SUBSCRIPTIONS_PER_TURN):
+        async for row in paced(rows):
             source = self._catalog.topic(row.topic)
             is_source = topic.name in self._targets.targets_of(row)
             if is_source and source is not None and self._call.may_list(source.name, row.name):

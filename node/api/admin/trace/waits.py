@@ -12,6 +12,7 @@ from zlib import crc32
 
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import compile_selector
+from node.base.work.pace import time_slice
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.partition.machine import PartitionMachine
@@ -23,7 +24,7 @@ from node.store.replica.open_transactions import id_of
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2
 
-_SELECTORS_US_MAX = 20_000
+_SELECTORS_NS_MAX = 20_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,11 +173,12 @@ def _group_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait
 
 
 def _selecting(consumers: list[AttachedConsumer], subject: Subject) -> Iterator[AttachedConsumer]:
-    """Yields the consumers whose selector matches the record. After _SELECTORS_US_MAX of work, the
+    """Yields the consumers whose selector matches the record. After _SELECTORS_NS_MAX of work, the
     remaining selectors are assumed to match."""
     values = selector_lookup(subject.record, subject.row.history.delivery_count + 1)
+    has_time = time_slice(_SELECTORS_NS_MAX)
     for consumer in consumers:
-        is_assumed = not consumer.selector or values.spent_us > _SELECTORS_US_MAX
+        is_assumed = not consumer.selector or not has_time()
         if is_assumed or compile_selector(consumer.selector).selects(values):
             yield consumer
 

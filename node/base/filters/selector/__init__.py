@@ -37,33 +37,30 @@ SELECTOR_BYTES_MAX = 8_192
 SMALL_OPERANDS_MAX = 100
 NODE_OPERANDS_MAX = 400_000
 _SHORT_CHARACTERS_MAX = 512
-_COMPILING_US_PER_CHARACTER = 6
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Selector:
     """A compiled selector.
 
-    `cost_us` is the fixed cost of an evaluation. In a JMS selector it equals the number of
-    operands, so it also measures the size. Every selected record satisfies all `equalities`.
+    `operands` measures its size. Every selected record satisfies all `equalities`.
     """
 
     text: str
-    cost_us: int
+    operands: int
     equalities: tuple[Equality, ...]
     _test: Evaluate
 
     def selects(self, values: Values) -> bool:
-        """Returns whether the selector is true. A caller that evaluates many records or selectors
-        must charge `values.spent_us` to its time slice after each."""
-        values.spent_us += self.cost_us
+        """Returns whether the selector is true. That can take milliseconds, so a caller that
+        evaluates many records or selectors must check its time slice after each."""
         try:
             return self._test(values) is True
         except EvaluationFailed:
             return False
 
     def matches(self, lookup: Lookup) -> bool:
-        """Evaluates the selector once, without accounting for the cost."""
+        """Evaluates the selector once."""
         return self.selects(Values(lookup))
 
 
@@ -81,8 +78,8 @@ def admit_selector(text: str) -> Selector:
     for another large one."""
     is_new = text not in _in_use
     selector = compile_selector(text)
-    if is_new and selector.cost_us > SMALL_OPERANDS_MAX:
-        sizes = (one.cost_us for one in _in_use.values())
+    if is_new and selector.operands > SMALL_OPERANDS_MAX:
+        sizes = (one.operands for one in _in_use.values())
         if sum(size for size in sizes if size > SMALL_OPERANDS_MAX) > NODE_OPERANDS_MAX:
             del _in_use[text]
             _recent.cache_clear()
@@ -107,8 +104,3 @@ def _compiled(text: str) -> Selector:
 # A compiled selector takes up to 300 bytes per character.
 _recent = lru_cache(maxsize=256)(_compiled)
 _recent_long = lru_cache(maxsize=8)(_compiled)
-
-
-def compiling_us(text: str) -> int:
-    """Returns the most that `compile_selector` can cost."""
-    return len(text) * _COMPILING_US_PER_CHARACTER

@@ -65,7 +65,6 @@ _RESERVED = (
 _SECTIONS = {"": "a", "application_properties": "a", "properties": "p", "header": "h"}
 _FIELDS = (PRIORITY, *(f"p.{name}" for name in PROPERTY_FIELDS))
 _NUMBERS = (int, float)
-_OPERAND_US = 3  # the estimated time to evaluate one operand
 
 
 def compile_sql(text: str) -> Selector:
@@ -74,7 +73,7 @@ def compile_sql(text: str) -> Selector:
         raise SelectorError(1, f"a filter may have at most {CHARACTERS_MAX} characters")
     parser = _SqlParser(_tokens_of(text))
     test = parser.parse().evaluate
-    return Selector(text, _OPERAND_US * parser.operands, (), test)
+    return Selector(text, parser.operands, (), test)
 
 
 def binary_text(data: bytes) -> str:

@@ -3,8 +3,7 @@
 Conditions follow SQL's three-valued logic, and None stands for both NULL and UNKNOWN.
 `converts_strings` is true if the selector begins with `convert_string_expressions:`.
 
-Each closure takes the `Values` of one record, and adds the estimated microseconds of its slower
-operations to `values.spent_us`.
+Each closure takes the `Values` of one record.
 """
 
 from __future__ import annotations
@@ -26,16 +25,13 @@ from node.base.filters.selector.operations import (
     compare,
     negate,
 )
-from node.base.filters.selector.values import COMPARED_PER_US, Values
+from node.base.filters.selector.values import Values
 
 Evaluate = Callable[[Values], Any]
 
 _depth_of: Callable[[Expression], int] = operator.attrgetter("depth")
 _TEXTS = (str, UntypedText)
 _INTEGERS = (JavaInt, int)
-# Beyond the plain cases, operands may have to be converted between numbers and texts.
-_OPERATION_US = 5
-_CONCATENATION_US = 25
 
 
 class Expression(NamedTuple):
@@ -152,7 +148,6 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
                 return bool(value == constant)
             if value is None:
                 return None
-            values.spent_us += _OPERATION_US
             return are_equal(value, constant, converts_strings)
 
         return _condition(with_literal, left, equalities=required)
@@ -165,7 +160,6 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
         if _is_long(left_value) and _is_long(right_value):
             # Equal texts share one original, so a repeated comparison need not read them again.
             return values.original(left_value) is values.original(right_value)
-        values.spent_us += _operation_us(left_value)
         return right_value is not None and are_equal(left_value, right_value, converts_strings)
 
     return _condition(evaluate, left, right, equalities=required)
@@ -174,11 +168,6 @@ def equality(left: Expression, right: Expression, converts_strings: bool) -> Exp
 def _is_long(operand: Any) -> bool:
     """Returns whether this is a text that only a record can hold."""
     return type(operand) in _TEXTS and len(operand) > TEXT_CHARACTERS_MAX
-
-
-def _operation_us(operand: Any) -> int:
-    length = min(len(operand), TEXT_CHARACTERS_MAX) if type(operand) in _TEXTS else 0
-    return _OPERATION_US + length // COMPARED_PER_US
 
 
 def _alike_types(constant: object) -> tuple[type, ...]:
@@ -203,7 +192,6 @@ def _order_test(
             raise EvaluationFailed
         if other is None:
             return None
-        values.spent_us += _operation_us(value)
         order = compare(value, other, converts_strings)
         return order is not None and holds(order, 0)
 
@@ -265,7 +253,7 @@ def like(operand: Expression, pattern: LikePattern) -> Expression:
 
     def evaluate(values: Values) -> bool | None:
         value = read(values)
-        return None if value is None else type(value) in _TEXTS and matches(value, values)
+        return None if value is None else type(value) in _TEXTS and matches(value)
 
     return _condition(evaluate, operand)
 
@@ -274,7 +262,6 @@ def negative(operand: Expression, times: int) -> Expression:
     read = operand.evaluate
 
     def evaluate(values: Values) -> object:
-        values.spent_us += _OPERATION_US * times
         value = read(values)
         for _ in range(times):
             value = negate(value)
@@ -297,7 +284,6 @@ def arithmetic(sign: str, left: Expression, right: Expression) -> Expression:
         right_value = read_right(values)
         if right_value is None:
             return None
-        values.spent_us += _CONCATENATION_US if type(left_value) in _TEXTS else _OPERATION_US
         return apply(left_value, right_value)
 
     return Expression(evaluate, _depth_above(left, right))

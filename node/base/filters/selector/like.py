@@ -16,14 +16,12 @@ from functools import cache, cached_property, lru_cache, reduce
 from operator import and_
 
 from node.base.filters.selector.operations import TEXT_CHARACTERS_MAX, EvaluationFailed
-from node.base.filters.selector.values import SEARCH_STEPS_PER_US, Values
 
 # `str.find` may compare a whole piece at every position, and a regular expression without `.` never
 # does. It takes long to compile, so it is used only from this length on.
 _LINEAR_LENGTH_MIN = 16
 # A regular expression with `.` is faster than bit sets only for this many steps.
 _REGEX_STEPS_MAX = 2_000
-_SHIFTS_PER_STEP = 16
 # `data.translate(_BITS[byte])` gives "1" where the data has that byte, and "0" elsewhere.
 _BITS = [b"0" * byte + b"1" + b"0" * (255 - byte) for byte in range(256)]
 
@@ -39,10 +37,6 @@ class _Piece:
         self.has_gaps = None in characters
         self._text = "".join(filter(None, characters))
         self._characters = characters
-        self.steps = 1
-        if self.has_gaps:
-            # Each distinct character needs a bit set, and each character a much cheaper shift.
-            self.steps += len(set(self._text)) + len(self._text) // _SHIFTS_PER_STEP
 
     @cached_property
     def _regex(self) -> re.Pattern[str]:
@@ -138,8 +132,8 @@ class LikePattern:
         self._last = _Piece(pieces[-1]) if len(pieces) > 1 else None
         self.slow_characters = sum(piece.length for piece in self._inner if piece.has_gaps)
 
-    def matches(self, text: str, values: Values | None = None) -> bool:
-        """Charges its searches to `values`. Raises EvaluationFailed if the text is too long."""
+    def matches(self, text: str) -> bool:
+        """Raises EvaluationFailed if the text is too long."""
         start = self._first.length
         last = self._last
         if last is None:  # The pattern has no `%`.
@@ -151,11 +145,6 @@ class LikePattern:
             raise EvaluationFailed
         for piece in self._inner:
             found = piece.find(text, start, end)
-            if values is not None:
-                # A search with bit sets covers the whole text, wherever the match is.
-                searched_until = end if found < 0 or piece.has_gaps else found
-                positions = searched_until - start
-                values.spent_us += 1 + positions * piece.steps // SEARCH_STEPS_PER_US
             if found < 0:
                 return False
             start = found + piece.length

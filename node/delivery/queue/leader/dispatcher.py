@@ -24,7 +24,6 @@ from cluster.interfaces import StorageError
 from cluster.loop_pass import Stage, running_pass
 from node.base.background.timing import Timer
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import QUEUE_UPDATE_US
 from node.delivery.queue.leader.leader_table import LeaderTable
 from node.delivery.queue.leader.lifetime import Usage
 from node.delivery.queue.leader.queue_leader import DispatcherContext, QueueLeader
@@ -40,6 +39,7 @@ from node.store.replica.local import LocalReplica
 logger = logging.getLogger(__name__)
 
 _BACKOFF_S = 0.02
+_UPDATES_PER_TURN = 160  # One iteration of the event loop can apply this many.
 
 
 class Dispatcher:
@@ -184,7 +184,7 @@ class Dispatcher:
                 self._proposal_ended(self._proposal)
         elif self._requests.pending:
             try:
-                self._propose()
+                self._budget.measure(self._propose)
             except StorageError as error:
                 # The engine failed after this update was scheduled, and the node is about to stop.
                 logger.warning("group %d: cannot lease records: %s", self.local.group_id, error)
@@ -222,7 +222,7 @@ class Dispatcher:
             number = self._requests.pop()
             if (leader := self._leaders.busy.get(number)) is None:
                 continue
-            self._budget.spend(QUEUE_UPDATE_US)
+            self._budget.spend_ahead(1 / _UPDATES_PER_TURN)
             leader.sync_from_state()
             has_only_acks = number in self._requests.acks_only
             update = leader.build_update(now, index=index, has_only_acks=has_only_acks)

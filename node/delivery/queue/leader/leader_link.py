@@ -23,7 +23,7 @@ from cluster.loop_pass import Stage, running_pass
 from cluster.pump import Pump, Wait, wait_for
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
-from node.base.work.budget import BYTES_PER_US, SLICE_US
+from node.base.work.budget import LARGE_BYTES, TURN_BYTES
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registered_pulls import RegisteredPull
 from node.delivery.queue.leader.settle_calls import AckTerms
@@ -315,8 +315,6 @@ class AttachedPartition:
         the sending."""
         if (lease := self.leader.queue.leases.get(lease_id)) is None:
             return None
-        budget = self.leader.reader.budget
-        slice_end_us = budget.spent_us + SLICE_US
         try:
             stored = self.leader.reader.lookup(lease.base_offset + first_bit(lease.bits))
             if stored is None:
@@ -328,7 +326,8 @@ class AttachedPartition:
         except (CorruptEntry, CorruptRow) as error:
             return partial(self._deliver_repaired, lease_id, handle, error)
         self.consumer.pace.note_delivery(asyncio.get_running_loop().time())
-        if budget.spent_us >= slice_end_us:  # Passing a large batch on takes as long again.
+        leased_bytes = size * lease.bits.bit_count() // stored.record_count
+        if leased_bytes >= LARGE_BYTES:  # Passing a large batch on takes as long again.
             return partial(_hand_over_slowly, response, handle)
         return handle(response)
 
@@ -339,7 +338,7 @@ class AttachedPartition:
         return responses[0] if responses else None
 
     async def _deliver_paced(self, lease_id: int, handle: HandleResponse, size: int) -> None:
-        await self.leader.reader.budget.reserve(size // BYTES_PER_US)
+        await self.leader.reader.budget.reserve(size / TURN_BYTES)
         await wait_for(self.deliver(lease_id, handle, has_budget=True))
 
     async def _deliver_repaired(

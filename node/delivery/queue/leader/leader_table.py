@@ -26,7 +26,6 @@ from node.store.replica.local import LocalReplica
 TIMER_S_MAX = 60.0
 _IDLE_POLLS_PER_TICK = 32
 _UNPACED_QUEUES = 100  # Further leaders are created within the work budget.
-_ADD_US = 150  # the estimated time to create a leader
 
 
 @dataclass(eq=False)
@@ -85,7 +84,7 @@ class LeaderTable:
             self.by_number.pop(number).end(gone, gone)
             for table in (self.with_rules, self.rejecting, self._settings, self.busy, self.idle):
                 table.pop(number, None)
-        self._add_missing()
+        budget.measure(self._add_missing)
 
     def _add_missing(self) -> None:
         """Creates leaders for the queues that have none, until the work budget runs out."""
@@ -95,12 +94,10 @@ class LeaderTable:
         for queue in queues:
             if queue.number in self.by_number:
                 continue
-            if len(self.by_number) >= _UNPACED_QUEUES:
-                if budget.is_exhausted:
-                    self.is_adding = True
-                    budget.defer(self.resume)
-                    return
-                budget.spend(_ADD_US)
+            if len(self.by_number) >= _UNPACED_QUEUES and budget.is_exhausted:
+                self.is_adding = True
+                budget.defer(self.resume)
+                return
             self.add(queue)
         if len(queues) == len(self.by_number):
             self._complete_changes = queues.changes

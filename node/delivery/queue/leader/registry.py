@@ -25,7 +25,7 @@ from node.base.background.timing import SLOW_RETRY_S, every
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.peer_channel import PeerCall
 from node.base.work.budget import WorkBudget
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.liveness.timeouts import ConsumerTimeouts
 from node.delivery.queue.leader.dispatcher import Dispatcher
 from node.delivery.queue.leader.interruptions import Interruptions
@@ -39,7 +39,6 @@ from node.partition.commands import Append
 from node.partition.queues.queue import Queue
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
-from node.store.metadata.policies.matching import MATCHED_PER_TURN
 from node.store.metadata.read_only import read_only_refusal, require_writable, stored_id
 from node.store.replica.local import LocalReplica
 
@@ -228,19 +227,15 @@ class DispatcherRegistry:
         catalog = router.catalog
         tick_due = router.attention.tick_due
         edits = 0
-        policy_changes = 0
         async for elapsed_ms in every(_TICK_S):
             self.timeouts.advance(elapsed_ms)
             self._discard_ended(tick_due)
             # Any edit of the catalog may affect the settings of any queue.
             due = router.led_among(tick_due) if edits == catalog.edits else router.consumed()
             tick_due.clear()
-            # After a change of policies, the name of every queue has to be matched again.
-            per_turn = 1_000 if policy_changes == catalog.policy_changes else MATCHED_PER_TURN
             edits = catalog.edits
-            policy_changes = catalog.policy_changes
             # Variables of this loop would keep the last partition in memory after its deletion.
-            await self._tick(PacedItems(due, per_turn), elapsed_ms, on_abandoned)
+            await self._tick(due, elapsed_ms, on_abandoned)
 
     def _discard_ended(self, group_ids: Iterable[int]) -> None:
         for group_id in group_ids:
@@ -250,11 +245,11 @@ class DispatcherRegistry:
 
     async def _tick(
         self,
-        due: PacedItems[LocalReplica],
+        due: Iterable[LocalReplica],
         elapsed_ms: int,
         on_abandoned: Callable[[LocalReplica, QueueLeader], None],
     ) -> None:
-        async for local in due:
+        async for local in paced(due):
             is_served = self._has_served_queues(local) and local.group.is_leader
             if is_served and not self._is_empty_session(local):
                 for leader in self._dispatcher(local).tick(elapsed_ms, self.timeouts.now_ms):

@@ -13,7 +13,6 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from node.base.background.weak import weakly
-from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.classification import Classifier
@@ -215,7 +214,6 @@ class BacklogIndex:
             return False
         has_time = self._budget.time_slice()
         while self._stale and has_time():
-            self._budget.spend(ROW_US)
             row_id, _ = self._stale.popitem()
             self._refresh(row_id)
         return not self._stale
@@ -241,7 +239,6 @@ class BacklogIndex:
         """Tracks changed rows for one time slice, and returns whether none is left."""
         has_time = self._budget.time_slice()
         while self._changed and has_time():
-            self._budget.spend(ROW_US)
             row_id, _ = self._changed.popitem(last=False)
             row = self._queue.waiting.get(row_id)
             if row is None:

@@ -18,10 +18,6 @@ from node.base.records.compression import decompressed
 from node.base.records.groups import GROUPED, named_group, ordering_key
 from node.base.records.sparse import padded
 from node.base.work.budget import (
-    BATCH_US,
-    BYTES_PER_US,
-    RECORD_US,
-    ROW_US,
     WorkBudget,
 )
 from node.partition.offset_bits import first_bit, offsets_of, range_bits
@@ -32,7 +28,6 @@ from node.v1.command_pb2 import Columns
 from quorumq.v1.records_pb2 import Record, RecordBatch
 
 CACHE_BYTES_MAX = 32 << 20
-HEADERS_US = 3  # to search the headers of a record
 _SEARCHED_RECORDS_MAX = 1_000
 _ROWS_BYTES_MAX = 8 << 20
 _ROW_OVERHEAD_BYTES = 400
@@ -119,7 +114,7 @@ class BatchCache:
 
 
 class BatchReader:
-    """Reads the batches of one partition and charges the work to the node's budget.
+    """Reads the batches of one partition.
 
     Reads raise CorruptRow, which includes NotCached, or CorruptEntry.
     """
@@ -177,7 +172,6 @@ class BatchReader:
         """Yields the stable batches from the one that holds `offset`."""
         end = self.store.machine.stable_offset
         while (cached := self._cached_row(offset)) is not None:
-            self.budget.spend(ROW_US)
             yield cached
             offset = self.store.machine.live_offset(cached.next_offset)
         if offset >= end:
@@ -185,7 +179,6 @@ class BatchReader:
         for stored in self.store.live_rows(offset):
             if stored.base_offset >= end:
                 return
-            self.budget.spend(BATCH_US)
             self._cache.add_row(self._owner, stored)
             yield stored
             if stored.next_offset >= end:
@@ -223,7 +216,6 @@ class BatchReader:
         jump = self.store.clock.ignored_jump()
         columns = self.columns(stored)
         if jump.behind_ms and jump.precedes(stored.append_time_ms):
-            self.budget.spend(stored.record_count)
             columns = Columns(
                 deliver_at_ms=map(jump.postponed_ms, columns.deliver_at_ms),
                 delay_ms=columns.delay_ms,
@@ -245,7 +237,6 @@ class BatchReader:
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.has_keys is None:
             batch.has_keys = any(record.HasField("key") for record in self.records(stored))
-            self.budget.spend(stored.record_count // 8)
         return batch.has_keys
 
     def names_groups(self, stored: RecordRow) -> bool:
@@ -258,7 +249,6 @@ class BatchReader:
             batch.names_groups = any(
                 named_group(record) is not None for record in self.records(stored)
             )
-            self.budget.spend(HEADERS_US * stored.record_count)
         return batch.names_groups
 
     def keys(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int | None]:
@@ -276,7 +266,6 @@ class BatchReader:
                 return hashes
         records = map(body.records.records.__getitem__, deltas)
         if row_features(stored) & GROUPED:
-            self.budget.spend(HEADERS_US * len(deltas))
             return [None if key is None else crc32(key) for key in map(ordering_key, records)]
         return [crc32(record.key) if record.HasField("key") else None for record in records]
 
@@ -301,13 +290,12 @@ class BatchReader:
         # Extend the result that all queues share.
         patterns_before = len(matches.bits)
         while matches.end < end:
-            patterns, steps = trie.match(records[matches.end].subject)
+            patterns, _ = trie.match(records[matches.end].subject)
             if patterns is None:
                 matches.undecided |= 1 << matches.end
             for matched in patterns or ():
                 matches.bits[matched] = matches.bits.get(matched, 0) | 1 << matches.end
             matches.end += 1
-            self.budget.spend(RECORD_US * (1 + steps + len(patterns or ())))
             if not has_time():
                 break
         pattern_bytes = 64 + stored.record_count // 8  # an entry, with a bit for each record
@@ -319,7 +307,6 @@ class BatchReader:
             subject = records[delta].subject
             if matches_subject(pattern, subject):
                 bits |= 1 << delta
-            self.budget.spend(RECORD_US * len(subject) // 4)
             if not has_time():
                 return bits, delta + 1
         return bits, end
@@ -338,5 +325,4 @@ class BatchReader:
         return batch.body
 
     def _decoded(self, batch: DecodedBatch, size_bytes: int) -> None:
-        self.budget.spend(BATCH_US + size_bytes // BYTES_PER_US)
         self._cache.grow(batch, size_bytes)

@@ -11,7 +11,6 @@ from itertools import chain
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.base.records.compression import COMPRESSED, decompressed
 from node.base.records.ingest import parse
-from node.base.work.budget import BYTES_PER_US, LARGE_BYTES
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.read.request import ReceiveLimits
 from node.partition.queues.rows import Lease
@@ -115,6 +114,4 @@ def leased_batch(
         spans = [range(first - base_offset, last + 1 - base_offset) for first, last in ranges]
         batch = reader.select(row, spans[0] if len(spans) == 1 else list(chain(*spans)))
         base_offset, _ = ranges[0]
-    if len(batch) >= LARGE_BYTES:
-        reader.budget.spend(len(batch) // BYTES_PER_US)
     return base_offset, batch

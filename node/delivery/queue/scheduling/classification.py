@@ -14,16 +14,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
 
 from cluster import features
 from node.base.filters.cel import record_filter
 from node.base.filters.jms_fields import selector_lookup
-from node.base.filters.selector import Selector, compile_selector, compiling_us
+from node.base.filters.selector import Selector, compile_selector
 from node.base.records.ingest import FEATURES, SCHEDULED
-from node.base.work.budget import RECORD_US, ROW_US
 from node.base.work.steps import Steps
-from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
+from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.expiry import OWN_TIMES, expiries_ms
 from node.delivery.queue.scheduling.open_rows import ROW_OFFSETS_MAX, OpenRows
@@ -42,7 +42,7 @@ from node.store.replica.rows import row_columns, row_features
 from node.store.storage.record_index import RecordRow
 
 _SORTINGS_MAX = 16  # in one update
-_FILTER_CHARACTERS_PER_US = 20
+KEYED_RECORDS_MAX = 4_000  # in one update, since the key index checks its limit only between two
 _HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
 _ANY_EXPIRY = -1  # in the key of records that expire at different times
@@ -202,7 +202,6 @@ class Classifier:
                 self.require(max(offset, block.base_offset))
                 self.plain_priority = 0
             self._scanned_to = block.next_offset
-            self._reader.budget.spend(ROW_US)
             if not has_time():
                 return False
         return True
@@ -214,7 +213,6 @@ class Classifier:
             return 0
         if batch_features & OWN_TIMES:
             return None
-        self._reader.budget.spend(RECORD_US + stored.record_count // 64)
         lowest, highest = priority_range(batch_features, row_columns(stored), self._settings)
         self._prioritized_end = max(self._prioritized_end, stored.next_offset)
         return highest if lowest == highest else None
@@ -277,6 +275,7 @@ class Classifier:
         self._promised = promised
         position = self._queue.cursor
         has_time = self._reader.budget.time_slice()
+        keyed_end = position + KEYED_RECORDS_MAX if self._settings.ordered_by_key else inf
         spans = [Classification(position)]
         machine = self._reader.store.machine
         for stored in until_miss(self._needed_from(position)):
@@ -299,7 +298,8 @@ class Classifier:
                     self._group(last, stored, wanted << last.count, now_ms)
                 last.count += count
                 position += count
-                if not has_time() or len(spans) >= _SORTINGS_MAX:
+                is_full = len(spans) >= _SORTINGS_MAX or position >= keyed_end
+                if is_full or not has_time():
                     return [self._sorting(span, now_ms) for span in spans if span.count]
         return [self._sorting(span, now_ms) for span in spans if span.count]
 
@@ -394,17 +394,14 @@ class Classifier:
     ) -> tuple[int, int]:
         """Narrows the result of `_filter` by the JMS selector, for one time slice."""
         text = self._settings.selector
-        budget = self._reader.budget
         records = self._reader.records(stored)
-        has_time = budget.time_slice()
+        has_time = self._reader.budget.time_slice()
         if self._selector is None or self._selector.text != text:
             self._selector = compile_selector(text)
-            budget.spend(compiling_us(text))
         for delta in offsets_of(0, wanted):
             values = selector_lookup(records[first + delta])
             if not self._selector.selects(values):
                 wanted ^= 1 << delta
-            budget.spend(values.spent_us)
             if not has_time():
                 return wanted & range_bits(0, delta + 1), delta + 1
         return wanted, count
@@ -422,11 +419,9 @@ class Classifier:
     ) -> tuple[int, int]:
         """Narrows the result of `_filter`. A costly record may need several time slices."""
         text = self._settings.filter
-        budget = self._reader.budget
         records = self._reader.records(stored)
         passes = record_filter(text)
-        has_time = budget.time_slice()
-        cost_us = HEADERS_US + len(text) // _FILTER_CHARACTERS_PER_US
+        has_time = self._reader.budget.time_slice()
         for delta in offsets_of(0, wanted):
             key = stored.base_offset + first + delta, text
             if self._deciding is None or self._deciding[0] != key:
@@ -434,14 +429,13 @@ class Classifier:
             _, steps = self._deciding
             try:
                 while True:
-                    budget.spend(next(steps))
+                    next(steps)
                     if not has_time():
                         return wanted & range_bits(0, delta), delta
             except StopIteration as verdict:
                 if not verdict.value:
                     wanted ^= 1 << delta
             self._deciding = None
-            budget.spend(cost_us)
             if not has_time():
                 return wanted & range_bits(0, delta + 1), delta + 1
         return wanted, count
@@ -454,8 +448,6 @@ class Classifier:
 
     def _add_plain(self, span: Classification, bits: int) -> None:
         span.add(_PLAIN, bits)
-        if self._settings.ordered_by_key:  # keeps pace with the key index
-            self._reader.budget.spend(RECORD_US * bits.bit_count())
 
     def _group(self, span: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
         """Adds records of one batch under their scheduling keys."""
@@ -466,7 +458,6 @@ class Classifier:
         shift = span.first - stored.base_offset
         deltas = offsets_of(shift, bits)
         columns = self._reader.columns(stored)
-        self._reader.budget.spend(RECORD_US * len(deltas))
         appended_ms, times = self._reader.times(stored)
         due = wall_times_ms(appended_ms, times.deliver_at_ms, times.delay_ms, deltas)
         future = [due_ms for due_ms in due if due_ms > now_ms]
@@ -487,7 +478,6 @@ class Classifier:
             if at_ms and (key not in earliest_ms or at_ms < earliest_ms[key]):
                 earliest_ms[key] = at_ms
             groups[key] = groups.get(key, 0) | (1 << (delta - shift))
-        self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
             priority, expiry, tenant = key
             due_now = SchedulingKey(priority, 0, expiry, tenant)
@@ -514,7 +504,6 @@ class Classifier:
     def _tenants(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int]:
         if not deltas or not self._settings.tenant_header:
             return bytes(len(deltas))
-        self._reader.budget.spend(HEADERS_US * len(deltas))
         return tenants_of(self._reader.records_at(stored, deltas), self._settings.tenant_header)
 
     def _sorting(self, span: Classification, now_ms: int, closed: Container[int] = ()) -> Sorting:

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 
-from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.delivery.queue.scheduling.timetable import Timetable
@@ -112,7 +111,6 @@ class DelayPolicy:
         self._now_ms = now_ms
         has_time = self._reader.budget.time_slice()
         while self._timers and self._timers[0][0] <= now_ms and has_time():
-            self._reader.budget.spend(ROW_US)
             at_ms, row_id = heappop(self._timers)
             if self._timer_of.get(row_id) != at_ms:
                 continue
@@ -130,7 +128,6 @@ class DelayPolicy:
         Each item is a row, its due bits and the time at which the rest is due.
         """
         while self._overdue and has_time():
-            self._reader.budget.spend(ROW_US)
             _, row_id = self._overdue[0]
             if (row := self._queue.waiting.get(row_id)) is not None:
                 timetable = self._timetables.setdefault(row_id, Timetable(row))

@@ -18,7 +18,6 @@ from cluster import features
 from cluster.interfaces import CorruptRow
 from node.base.records.delay_header import DELAYED_TTL_MS_MIN
 from node.base.records.ingest import FEATURES
-from node.base.work.budget import ROW_US, STORED_BATCH_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.delay import wall_times_ms
 from node.delivery.queue.scheduling.ready_rows import Invalidate
@@ -185,7 +184,6 @@ class ExpiryPolicy:
         has_time = budget.time_slice()
         confirmed_ms = self._reader.store.confirmed_ms()
         while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
-            budget.spend(ROW_US)
             _, row_id = heappop(self._spared)
             if row_id in self._spared_bits:
                 self._start_over(row_id)
@@ -210,7 +208,6 @@ class ExpiryPolicy:
         for row_id in self._to_drop:
             if records_max <= 0 or not has_time():
                 break
-            self._reader.budget.spend(ROW_US)
             row = self._queue.waiting[row_id]
             stored_ms = row.history.expires_at_ms
             spared = self._spared_bits.get(row_id, 0)
@@ -227,14 +224,12 @@ class ExpiryPolicy:
 
     def _fire(self, row_id: int, confirmed_ms: int, has_time: Callable[[], bool]) -> None:
         """Finds the row's expired records. Its timer stays in the past if the time runs out."""
-        self._reader.budget.spend(ROW_US)
         row = self._queue.waiting[row_id]
         try:
             if self.is_known(row_id, row) or self._expire(row_id, row, confirmed_ms, has_time):
                 self._timer_of.pop(row_id, None)
                 self._to_drop[row_id] = None
         except CorruptRow as error:
-            self._reader.budget.spend(STORED_BATCH_US)
             self._timer_of.pop(row_id, None)
             self.unreadable[row_id] = error.with_traceback(None)
             return
@@ -254,7 +249,6 @@ class ExpiryPolicy:
             expired = timetable.passed_bits & row.bits
         else:
             times_ms = dict.fromkeys(offsets_of(0, row.bits), row.history.expires_at_ms)
-            self._reader.budget.spend(len(times_ms) // 8)
             expired = row.bits
         if confirmed_ms < self._now_ms:
             self._spare(row_id, times_ms, confirmed_ms, newer_from - row.base_offset)
@@ -267,7 +261,6 @@ class ExpiryPolicy:
         store = self._reader.store
         if not 0 < confirmed_ms < self._now_ms:
             return store.machine.stable_offset
-        self._reader.budget.spend(STORED_BATCH_US)
         margin_ms = min(_UNSAVED_MS_MAX, (self._now_ms - confirmed_ms) // 2)
         return store.offset_appended_at(confirmed_ms + margin_ms + 1)
 

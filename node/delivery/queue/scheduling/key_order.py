@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
 
-from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import EligibilityPolicy, Invalidate
 from node.partition.offset_bits import first_bit, offsets_of
@@ -239,15 +238,13 @@ class KeyOrderPolicy:
     def _update_heads(self, horizon: int) -> None:
         """Finds the heads of changed keys, and of those that the horizon has passed, for one time
         slice."""
-        budget = self._reader.budget
         changed = self._changed_keys
-        has_time = budget.time_slice()
+        has_time = self._reader.budget.time_slice()
         while self._postponed and self._postponed[0][0] < horizon:
             _, key = heappop(self._postponed)
             changed.append(key)
         while changed and has_time():
             count = min(len(changed), _KEYS_PER_STEP)
-            budget.spend(RECORD_US * count)
             self._find_heads([changed.popleft() for _ in range(count)], horizon)
 
     def _include_first_delayed_row(self) -> None:
@@ -259,14 +256,12 @@ class KeyOrderPolicy:
 
     def _sweep(self) -> None:
         """Frees stale groups for one time slice. Those of a blocked key never reach the top."""
-        budget = self._reader.budget
         rows = self._rows
         self._unswept_keys = self._unswept_keys or list(self._groups)
-        has_time = budget.time_slice()
+        has_time = self._reader.budget.time_slice()
         while self._unswept_keys and has_time():
             key = self._unswept_keys.pop()
             heap = self._groups.pop(key, [])
-            budget.spend(RECORD_US * (1 + len(heap) // 4))
             if kept := [group for group in heap if group[1] in rows]:
                 heapify(kept)
                 self._groups[key] = kept
@@ -276,7 +271,6 @@ class KeyOrderPolicy:
         """Unblocks the keys of records that have left their leases."""
         leases = self._queue.leases
         prepared = self._queue.prepared
-        self._reader.budget.spend(len(self._leases) // 8)
         for lease_id, indexed in list(self._leases.items()):
             lease = leases.get(lease_id) or prepared.get(lease_id)
             if lease is None:
@@ -330,7 +324,6 @@ class KeyOrderPolicy:
         for offset, key in by_offset.items():
             if key is not None:
                 self._held.setdefault(key, {})[offset] = lease_id
-        self._reader.budget.spend(ROW_US + RECORD_US * len(offsets) // 4)
 
     def _unindexed(self, row_id: int, row: Waiting) -> int:
         """Returns the row's records that belong in the index and are not there yet."""
@@ -355,7 +348,6 @@ class KeyOrderPolicy:
                 keys = self._reader.keys(stored, deltas)
                 self._index(row_id, zip(offsets_of(row.base_offset, bits), keys, strict=True))
                 indexed.indexed_bits |= bits
-                self._reader.budget.spend(RECORD_US * len(deltas))
                 if not has_time() and (rest := self._unindexed(row_id, row)):
                     heapreplace(self._new_rows, (row.base_offset + first_bit(rest), row_id))
                     return

@@ -17,7 +17,7 @@ from zlib import crc32
 from node.base.filters.records import predicate_steps
 from node.base.filters.subjects import matches_subject
 from node.base.records.ingest import FEATURES
-from node.base.work.budget import ROW_US
+from node.base.work.steps import Steps
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.consumers import ConsumerSelector
@@ -50,7 +50,7 @@ class _Search(NamedTuple):
     """Collects the records of a batch that will be ready."""
 
     settings: QueueSettings
-    steps: Iterator[int]
+    steps: Steps[None]
     indexes: list[int]
 
 
@@ -166,7 +166,6 @@ class LengthLimit:
         for gone in leaving:
             ready.withhold(gone.source, gone.bits)
         while ready and (excess_records > 0 or excess_bytes > 0) and records_max > 0 and has_time():
-            self._reader.budget.spend(ROW_US)
             row_id, bits, _ = ready.next()
             count = min(excess_records, bits.bit_count())
             if excess_bytes > 0:
@@ -281,7 +280,6 @@ class LengthLimit:
         """Returns the indexes of the records that will be ready when they are stored, or None if
         the time slice has ended first. The next call for the same batch continues."""
         key = (len(append.batch), crc32(append.batch))
-        budget = self._reader.budget
         search = self._searches.pop(key, None)
         if search is None or search.settings != settings:
             indexes = list[int]()
@@ -289,9 +287,8 @@ class LengthLimit:
         if len(self._searches) >= _SEARCHES_MAX:
             del self._searches[next(iter(self._searches))]
         self._searches[key] = search
-        has_time = budget.time_slice()
-        for cost_us in search.steps:
-            budget.spend(cost_us)
+        has_time = self._reader.budget.time_slice()
+        for _ in search.steps:
             if not has_time():
                 return None
         del self._searches[key]
@@ -330,9 +327,8 @@ def _with_room_for_one(rules: QueueRules, body_bytes: int) -> QueueRules:
     return rules
 
 
-def _find_ready(append: Append, settings: QueueSettings, indexes: list[int]) -> Iterator[int]:
-    """Adds to `indexes` the records that are due, unexpired and pass the queue's filters. Yields
-    estimated microseconds."""
+def _find_ready(append: Append, settings: QueueSettings, indexes: list[int]) -> Steps[None]:
+    """Adds to `indexes` the records that are due, unexpired and pass the queue's filters."""
     now_ms = append.stamp.wall_time_ms
     pattern = settings.subject_filter
     for index, record in enumerate(records_in(append)):
@@ -345,7 +341,7 @@ def _find_ready(append: Append, settings: QueueSettings, indexes: list[int]) -> 
             and (yield from predicate_steps(settings.filter, settings.selector, record))
         ):
             indexes.append(index)
-        yield ROW_US
+        yield
 
 
 def _among(overflow: Overflow | None, indexes: Sequence[int]) -> Overflow | None:

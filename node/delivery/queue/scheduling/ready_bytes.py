@@ -15,7 +15,6 @@ from dataclasses import replace
 from itertools import accumulate
 
 from node.base.records.compression import COMPRESSED
-from node.base.work.budget import RECORD_US, ROW_US
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import inclusive_ranges, range_bits
@@ -27,7 +26,7 @@ from node.store.storage.record_index import RecordRow
 from quorumq.v1.records_pb2 import Record
 
 _RANGE_RECORDS_MAX = 4_096
-AWAITED_US_MAX = 100_000  # the work after which a measurement continues in the background
+AWAITED_SLICES_MAX = 20  # After these time slices, a measurement continues in the background.
 
 
 class ReadyBytes:
@@ -56,13 +55,13 @@ class ReadyBytes:
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = 0
         self._scanned_to = 0
-        self._unfinished_us = 0  # the work since `total` was last exact
+        self._unfinished_slices = 0  # since `total` was last exact
         self.has_seen_compression = False
 
     @property
     def is_behind(self) -> bool:
         """Whether the current measurement takes too long for clients to wait for it."""
-        return self._unfinished_us > AWAITED_US_MAX
+        return self._unfinished_slices > AWAITED_SLICES_MAX
 
     @property
     def total(self) -> int:
@@ -87,12 +86,10 @@ class ReadyBytes:
     def sync_from_state(self, backlog: BacklogIndex, *, with_letters: bool) -> bool:
         """Measures for one time slice, and returns whether it is done. `with_letters` includes the
         queue's dead letters. Raises as BatchReader does."""
-        budget = self._reader.budget
-        before_us = budget.spent_us
         if self._sync_ahead() and self._sync_rows(backlog, with_letters):
-            self._unfinished_us = 0
+            self._unfinished_slices = 0
             return True
-        self._unfinished_us += budget.spent_us - before_us
+        self._unfinished_slices += 1
         return False
 
     def _records(self, stored: RecordRow) -> Sequence[Record]:
@@ -121,7 +118,6 @@ class ReadyBytes:
             if not has_time():
                 return False
             sizes = [len(record.value) for record in self._records(stored)]
-            reader.budget.spend(RECORD_US * stored.record_count)
             is_adjacent = ahead and stored.base_offset == self._scanned_to
             if not is_adjacent or len(ahead[-1][1]) > _RANGE_RECORDS_MAX:
                 ahead.append((stored.base_offset, array("Q", [0])))
@@ -153,10 +149,13 @@ class ReadyBytes:
                 del self._rows[row_id]
                 self.in_rows -= sum(sizes)
                 measured = None
-            if row and row.bits != (measured.bits if measured else 0):
-                self._reader.budget.spend(ROW_US)
-                if not (has_time() and self._measure(row_id, row, has_time)):
-                    return False
+            measured_bits = measured.bits if measured else 0
+            if (
+                row
+                and row.bits != measured_bits
+                and not (has_time() and self._measure(row_id, row, has_time))
+            ):
+                return False
             del unmeasured[row_id]
         return True
 
@@ -204,7 +203,6 @@ class ReadyBytes:
             # batches than the cache holds. A partial row differs from the queue's, so the next call
             # continues with it.
             measured_bits = row.bits ^ unread
-            self._reader.budget.spend(RECORD_US * (old_bits ^ measured_bits).bit_count())
             measured = replace(row, bits=measured_bits) if unread else row
             self._rows[row_id] = measured, sizes
             self.in_rows += bytes_change
@@ -246,7 +244,6 @@ class UnstableBytes:
             if stored.base_offset >= machine.next_offset:
                 break
             size = sum(len(record.value) for record in reader.records(stored))
-            reader.budget.spend(RECORD_US * stored.record_count)
             batches.append((stored.next_offset, size))
             self.total += size
             if not has_time():

@@ -27,12 +27,16 @@ from operator import itemgetter
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.base.records.compression import COMPRESSED
-from node.base.work.budget import BYTES_PER_US, LEASE_US
+from node.base.work.budget import TURN_BYTES
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
-from node.delivery.queue.scheduling.classification import examines_records, needs_classification
+from node.delivery.queue.scheduling.classification import (
+    KEYED_RECORDS_MAX,
+    examines_records,
+    needs_classification,
+)
 from node.delivery.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.delivery.queue.scheduling.isolation import SuspectIsolation
 from node.delivery.queue.scheduling.lease_ahead import AheadRecalls
@@ -65,6 +69,7 @@ from node.store.tiering.errors import NotCached
 from node.v1.consume_pb2 import Allow
 
 _INHERITED_LEASES_SAMPLED = 32
+_LEASES_PER_TURN = 160  # One iteration of the event loop can apply and send this many.
 # Leasing waits this long for the search of an offloaded backlog, which may hold urgent records.
 _PRIORITIES_WAIT_MS = 1_000
 # With strict priorities, a new leader searches all unclassified records before it delivers one.
@@ -342,7 +347,7 @@ class LeaseScheduler:
             pass  # An update finds the damage when it needs the record.
 
     def _add_leases(self, leases: LeaseBuilder, settings: QueueSettings) -> None:
-        """Copies the leases into the plan, and charges their cost to the work budget."""
+        """Copies the leases into the plan, and charges the work budget for sending them."""
         plan = self.plan
         plan.granted = tuple(leases.granted)
         plan.selected = tuple(leases.selected)
@@ -356,8 +361,8 @@ class LeaseScheduler:
                 group for sorting in plan.sorted if sorting.source for group in sorting.groups
             )
             self._promised += sum(group.bits.bit_count() for group in promoted)
-        read_us = self.sizes.read_bytes // BYTES_PER_US
-        self._reader.budget.spend(LEASE_US * leases.count + read_us)
+        share = leases.count / _LEASES_PER_TURN + self.sizes.read_bytes / TURN_BYTES
+        self._reader.budget.spend_ahead(share)
 
     def update_ended(self) -> None:
         """Marks the rows that the plan may have changed, so that the backlog reads them again."""
@@ -437,7 +442,7 @@ class LeaseScheduler:
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
             leases = self._lease_builder(consumers, index, append.record_count)
             proposed.granted_records = proposed.lease(leases, 0, 0)
-            budget.spend(LEASE_US * leases.count)
+            budget.spend_ahead(leases.count / _LEASES_PER_TURN)
             for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
                 grants += (self._queue.number, session, lease_ms, first, count)
             if leases.grant_terms:
@@ -841,8 +846,19 @@ class LeaseScheduler:
         plan = self.plan
         if backlog.delay.overdue_from is None or not self._can_sort_rows():
             return
-        for due in backlog.delay.release(self._reader.budget.time_slice()):
-            plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
+        has_time = self._reader.budget.time_slice()
+        keyed = 0
+
+        def may_continue() -> bool:
+            return keyed < KEYED_RECORDS_MAX and has_time()
+
+        for row_id, bits, rest_due_ms in backlog.delay.release(may_continue):
+            sorting = backlog.classifier.promote(
+                row_id, bits, rest_due_ms, now_ms, plan.leased_rows
+            )
+            plan.sorted.append(sorting)
+            if backlog.key_order is not None:
+                keyed += bits.bit_count()
         plan.is_partial |= backlog.delay.overdue_from is not None
 
     def _advance_cursor(self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings) -> int:

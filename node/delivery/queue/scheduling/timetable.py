@@ -10,7 +10,6 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 
-from node.base.work.budget import RECORD_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import bits_at, offsets_of
 from node.partition.queues.rows import Waiting
@@ -90,7 +89,6 @@ class Timetable:
                 for at_ms, delta in zip(times_of(stored, deltas), deltas, strict=True)
             ]
             unread ^= bits
-            reader.budget.spend(RECORD_US * len(deltas))
             if not has_time():
                 break
         if entries:

@@ -20,7 +20,6 @@ from enum import Enum, auto
 from math import inf
 
 from cluster import features
-from node.base.work.budget import RECORD_US, ROW_US, STORED_BATCH_US
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.expiry import OWN_TIMES, declared_expiries_ms
 from node.delivery.queue.scheduling.open_rows import OpenRows
@@ -146,7 +145,6 @@ class TtlReview:
         self, now_ms: int, groups_max: int, has_time: Callable[[], bool]
     ) -> tuple[RecordGroup, ...]:
         """Reviews the first pending row, or a part of it. Returns the groups that leave it."""
-        self._reader.budget.spend(ROW_US)
         row_id, (bits, scope) = next(iter(self._pending.items()))
         row = self._queue.waiting.get(row_id)
         if row is not None and not self.adds_rows:
@@ -201,7 +199,6 @@ class TtlReview:
         """Returns a time before which the queue's TTLs expire no record of the row, or 0."""
         if self._rules is None or self._ttl_ms is None:
             return 0
-        self._reader.budget.spend(STORED_BATCH_US)
         oldest_ms = self._reader.find(row.base_offset + first_bit(row.bits)).append_time_ms
         starts_ms = [oldest_ms]  # when the row's first record under each TTL may have been stored
         for period in self._rules.earlier_ttls:
@@ -263,7 +260,6 @@ class TtlReview:
             deltas = [0]
             columns = Columns()
             record_bits = [bits]
-        self._reader.budget.spend(RECORD_US * len(deltas))
         ttl_ms = None if self._rules is None else self._rules.ttl_ms_of(stored.append_time_ms)
         expiries_ms = declared_expiries_ms(stored.append_time_ms, columns, deltas, ttl_ms)
         return zip(expiries_ms, record_bits, strict=True)

@@ -32,8 +32,7 @@ from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns, paced
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.held_ranges import (
     Disposal,
@@ -68,7 +67,6 @@ _PULL_TIMEOUT_S = 5.0
 _PROBE_TIMEOUT_S = 1.0
 _PROBE_EVERY_S = 10.0
 _FIRST_PROBE_S = 0.1  # Even a fetch that must not wait gives the leaders this long to answer.
-_JOINS = 100  # pools in one iteration of the event loop
 _REFILLS_MAX = 8  # in a row. Then the fetches that wait for a full queue get their turn.
 _NODE_IN_SESSION = re.compile(r"[^/]*/@([0-9]{1,18})\.")
 _SUCCESSES = bytes((SettlementOutcome.SETTLED, SettlementOutcome.ALREADY_SETTLED))
@@ -255,7 +253,7 @@ class QueueFetcher:
         queues = list(by_queue.items())
         first = self._first_queue = (self._first_queue + 1) % max(1, len(queues))
         waiters = _Waiters()
-        async for subscription_id, wanted in PacedItems(queues[first:] + queues[:first], _JOINS):
+        async for subscription_id, wanted in paced(queues[first:] + queues[:first]):
             topic = next(iter(wanted.values())).topic
             pool = self.pulls.pools.join(topic, subscription_id, list(wanted))
             waiter = _QueueWaiter(self._prefix, joined.enter_context(pool), wanted)

@@ -1,7 +1,7 @@
 """Maps offsets to leases for a member of a Kafka share group, which settles records by offset.
 
-A range includes both `first` and `last`. Functions that return `Steps` are generators: they yield
-estimated microseconds, so that the caller can pause.
+A range includes both `first` and `last`. Functions that return `Steps` are generators, so that the
+caller can pause.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from node.v1 import wire_pb2 as wire
 
 _REJECTED = "the consumer rejected the record"
 _RANGES_PER_STEP = 1_000
-_RANGE_US = 3
 # These read `first` and `last` of a HeldRange.
 _FIRST = itemgetter(0)
 _LAST = itemgetter(1)
@@ -125,7 +124,7 @@ class HeldRanges:
             if unheld_records and disposal is not Disposal.SKIP:
                 return None
             if count % _RANGES_PER_STEP == 0:
-                yield _RANGES_PER_STEP * _RANGE_US
+                yield
         self._ranges[start:end] = still_held + pending[::-1]
         return taken
 
@@ -165,5 +164,5 @@ def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[o
         else:
             request.settled.extend((lease_id, first, count))
         if number % _RANGES_PER_STEP == 0:
-            yield _RANGES_PER_STEP * _RANGE_US
+            yield
     return request

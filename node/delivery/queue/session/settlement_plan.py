@@ -36,7 +36,6 @@ _DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 
 _COLUMNS = ("settled", "returned", "given_up", "extended")
 _WHOLE_LEASE = (0, 0)  # a first offset and a count
 _RESULTS_PER_STEP = 2_000
-_RESULT_US = 5  # the estimated work for one result
 
 
 @dataclass(slots=True)
@@ -210,7 +209,7 @@ def plan_in_steps(
                 rounds[-1].admit(part)
             _add_to_round(rounds[-1], part, name, results)
             if len(results) - yielded >= _RESULTS_PER_STEP:
-                yield _RESULT_US * (len(results) - yielded)
+                yield
                 yielded = len(results)
     return SettlementPlan(results, by_partition, settlements=settlements)
 

@@ -16,7 +16,7 @@ from node.base.background.coalescer import Coalescer
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.queue.session.settlement_plan import SettlementPlan, plan_in_steps
 from node.store.metadata.partition_router import PartitionRouter

@@ -17,19 +17,14 @@ from itertools import compress
 
 from node.base.filters.selector import Selector, Values
 from node.base.filters.selector.equalities import fingerprint
-from node.base.work.budget import WorkBudget
 from node.partition.offset_bits import bits_at
 
 IDENTIFIERS_MAX = 8
 BYTES_MAX = 32 << 20
 
-# Estimates of memory and of CPU time.
+# These estimate memory.
 _COLUMN_BYTES = 1_000
 _RECORD_BYTES = 6
-_FINGERPRINT_US = 3
-_CONSTANT_US = 12
-_SEARCHED_PER_US = 400
-_COMPARED_PER_US = 8
 _FEW_FINGERPRINTS = 16  # Up to this many are searched for as bytes.
 # Records that have left the queue stay indexed. They are dropped when the index exceeds this
 # multiple of what it needs, plus one of the allowances below.
@@ -80,7 +75,6 @@ class EqualityIndex:
             column.deltas.append(delta)
             column.fingerprints.append(fingerprint(values[name]))
             self.size_bytes += _RECORD_BYTES
-            values.spent_us += _FINGERPRINT_US
 
     def forget(self, block: int) -> None:
         for columns in self.columns.values():
@@ -106,14 +100,12 @@ class EqualityIndex:
 class IndexedSelector:
     """Evaluates one selector, and shares what it reads with the other selectors of its queue."""
 
-    def __init__(self, selector: Selector, index: EqualityIndex, budget: WorkBudget) -> None:
+    def __init__(self, selector: Selector, index: EqualityIndex) -> None:
         self.selector = selector
         self._index = index
-        self._budget = budget
         equalities = selector.equalities[:IDENTIFIERS_MAX]
         # By identifier: a matching record has one of these fingerprints.
         self._wanted = {equality.name: equality.fingerprints() for equality in equalities}
-        budget.spend(_CONSTANT_US * sum(len(equality.constants) for equality in equalities))
         for name in self._wanted:
             index.use(name)
         # `excluded` caches its result for one block. Columns only grow, so it searches just their
@@ -157,7 +149,6 @@ class IndexedSelector:
         # all.
         for deltas, fingerprints, wanted, known in undecided:
             if known & ~self._excluded:
-                self._budget.spend(1 + len(deltas) // _COMPARED_PER_US)
                 differs = [value not in wanted for value in fingerprints]
                 self._excluded |= _bits(array("H", compress(deltas, differs)))
         return self._excluded
@@ -166,9 +157,7 @@ class IndexedSelector:
         """Searches without a loop over the records. Bytes can also match across two fingerprints,
         so only False is certain."""
         if len(wanted) > _FEW_FINGERPRINTS:
-            self._budget.spend(1 + len(fingerprints) // _COMPARED_PER_US // 4)
             return not wanted.isdisjoint(fingerprints)
-        self._budget.spend(len(wanted) * (1 + len(fingerprints) // _SEARCHED_PER_US))
         data = fingerprints.tobytes()
         return any(array("I", [value]).tobytes() in data for value in wanted)
 

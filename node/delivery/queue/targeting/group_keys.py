@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from zlib import crc32
 
 from node.base.records.groups import GROUPED, group_of
-from node.base.work.budget import BYTES_PER_US
-from node.delivery.queue.scheduling.batch_reader import HEADERS_US, BatchReader
+from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.produce.overflow import records_in
 from node.partition.commands import Append
 from node.store.metadata.topics.subscription_settings import QueueSettings
@@ -51,7 +50,6 @@ class GroupKeys:
             return True
         if not self.settings.message_groups:
             return False
-        self._reader.budget.spend(len(append.batch) // BYTES_PER_US + append.record_count // 8)
         return any(record.HasField("key") for record in records_in(append))
 
     def at(self, stored: RecordRow, deltas: Sequence[int]) -> Sequence[int | None]:
@@ -61,7 +59,6 @@ class GroupKeys:
         by_key = self.settings.message_groups
         if not row_features(stored) & GROUPED:
             return reader.keys(stored, deltas) if by_key else [None] * len(deltas)
-        reader.budget.spend(HEADERS_US * len(deltas))
         records = reader.records(stored)
         groups = (group_of(records[delta], by_key=by_key) for delta in deltas)
         return [None if group is None else crc32(group) for group in groups]

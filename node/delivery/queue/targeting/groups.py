@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from node.base.work.budget import RECORD_US, ROW_US, WorkBudget
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.scheduling.ready_rows import Invalidate
 from node.delivery.queue.targeting.available import AvailableRows, Lane
@@ -31,7 +30,6 @@ from node.store.storage.record_index import RecordRow
 
 GROUPS_MAX = 100_000
 DIVERTED_BYTES_MAX = 32 << 20
-_EXAMINE_US = 30  # to find the next records of a consumer
 _ENTRY_BYTES = 200  # for one group's records in one row, besides their bits
 # Records beyond a consumer's credit are examined in steps that grow while it may take none.
 _AHEAD_MIN = 32
@@ -83,7 +81,6 @@ class DivertedRecords:
     """
 
     available: AvailableRows
-    budget: WorkBudget
     selected: Callable[[int, int], int]
     changed: dict[Group, None]
 
@@ -105,7 +102,6 @@ class DivertedRecords:
         """Moves the group's diverted records to a session's lane, or hides them if it is 0."""
         if group.shown_to == session:
             return
-        self.budget.spend(RECORD_US * len(group.diverted))
         for row_id, bits in group.diverted.items():
             if group.shown_to:
                 self._lane(group.shown_to).discard(row_id, bits)
@@ -167,9 +163,7 @@ class MessageGroups:
 
     def __post_init__(self) -> None:
         self._changed: dict[Group, None] = {}  # These await `_apply_change`.
-        self.diverted = DivertedRecords(
-            self.available, self.reader.budget, self.selected, self._changed
-        )
+        self.diverted = DivertedRecords(self.available, self.selected, self._changed)
         self._groups: dict[int, Group] = {}
         self._of_session: dict[int, dict[Group, None]] = {}  # never empty
         self._idle: OrderedDict[Group, None] = OrderedDict()  # only sticky, least recent first
@@ -252,7 +246,6 @@ class MessageGroups:
                 return False
             self._index(self._new_rows[0])
             self._new_rows.popleft()
-        budget.spend((len(self._held) + len(self._of_session)) // 8)
         for row_id, claim in list(self._held.items()):
             row = queue.held_row(row_id)
             if row is None or row.bits != claim.bits:
@@ -285,7 +278,6 @@ class MessageGroups:
 
     def _carry_over(self, old: Group) -> None:
         """Keeps the owner that a group had in the previous index."""
-        self.reader.budget.spend(RECORD_US)
         if old.is_sticky:
             group = self._group(old.key)
             self._assign(group, old.session)
@@ -335,13 +327,11 @@ class MessageGroups:
         for delta, key in zip(deltas, self.keys.at(stored, deltas), strict=True):
             if key is not None:
                 by_key[key] = by_key.get(key, 0) | (1 << (delta - shift))
-        self.reader.budget.spend(RECORD_US * len(deltas))
         return by_key
 
     def _reduce(self, claims: dict[int, _Claim], row_id: int, claim: _Claim, bits: int) -> None:
         """Shrinks a claim to `bits`, and releases the groups that have no record left in it."""
         claim.bits = bits
-        self.reader.budget.spend(len(claim.groups) // 8)
         for group in [one for one, own in claim.groups.items() if not own & bits]:
             del claim.groups[group]
             if claim.is_blocking:
@@ -398,18 +388,15 @@ class MessageGroups:
         if not self.is_owner(session):
             return False
         stored = self.reader.find(offset)
-        self.reader.budget.spend(ROW_US)
         return not closes_group(self.reader.records(stored)[offset - stored.base_offset])
 
     def _apply_change(self, group: Group) -> None:
         """Frees the group if nothing keeps it, and moves its diverted records where they belong."""
-        self.reader.budget.spend(RECORD_US)
         if not (group.holds or group.is_sticky):
             self._assign(group, 0)
         self.diverted.show(group, 0 if group.blocks else group.session)
         if not (group.session or group.blocks):
             for row_id, bits in list(group.diverted.items()):
-                self.reader.budget.spend(RECORD_US)
                 self.diverted.remove(group, row_id, bits)
                 self.invalidate(row_id)
             self._changed.pop(group, None)
@@ -470,7 +457,6 @@ class MessageGroups:
             self._idle.pop(group, None)
             self.diverted.add(group, row_id, bits)
         self._ahead = _AHEAD_MIN if taken else min(2 * self._ahead, _AHEAD_MAX)
-        self.reader.budget.spend(_EXAMINE_US + RECORD_US * len(deltas) + ROW_US * len(refused))
         return taken, sum(refused.values())
 
     def leased(self, session: int, stored: RecordRow, row_id: int, row: Waiting, bits: int) -> None:

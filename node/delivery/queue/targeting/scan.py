@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from node.base.filters.jms_fields import selector_lookup
-from node.base.filters.selector import Values, compile_selector, compiling_us
-from node.base.work.budget import ROW_US
+from node.base.filters.selector import Values, compile_selector
+from node.base.work.pace import time_slice
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.delivery.queue.targeting.available import AvailableRows, Head, Lane
@@ -25,8 +25,8 @@ from quorumq.v1.records_pb2 import Record
 
 _MATCHES_AHEAD_MAX = 2_048
 _BEHIND_ROWS_MAX = 10_000  # With more, the scan begins again instead of remembering them.
-_RECORD_US = 3  # to decode a record
-_STEP_US = 1_000  # of evaluations, between two checks of the time
+_STEP_NS = 1_000_000  # Scans take turns after this long.
+_STEP_RECORDS_MAX = 333  # candidates for one step
 
 NewRecord = tuple[int, int, Values]  # row id, the record's bit in it, and what selectors can test
 
@@ -49,9 +49,7 @@ def records_from(
                 stored = reader.find(record_offset)
                 record = reader.records(stored)[record_offset - stored.base_offset]
                 values = selector_lookup(record, row.history.delivery_count + 1)
-                reader.budget.spend(_RECORD_US + values.take_spent_us())
                 decoded.append((row_id, 1 << (record_offset - row.base_offset), values))
-        reader.budget.spend(len(row_ids))
         offset = block_end
     return decoded
 
@@ -130,50 +128,45 @@ class SelectorScan:
             return True
         return not self.matches.has_many_rows and self.matches.count() < _MATCHES_AHEAD_MAX
 
-    def catch_up(self, records: Sequence[NewRecord], reader: BatchReader) -> list[int]:
+    def catch_up(self, records: Sequence[NewRecord]) -> list[int]:
         """Evaluates the result of `records_from(position)` for about a millisecond, and adds the
         rest to `unexamined`. Returns the rows in which it has found matches."""
-        selects = self._compiled(reader).selector.selects
+        selects = self._compiled().selector.selects
         matched_rows = []
-        spent_us = 0
+        has_time = time_slice(_STEP_NS)
         self.position = self._available.end
         for row_id, bit, values in records:
-            if spent_us >= _STEP_US:
+            if not has_time():
                 self.unexamined.add(row_id, bit)
             elif selects(values):
                 self.matches.add(row_id, bit)
                 matched_rows.append(row_id)
-            spent_us += values.take_spent_us()
-        reader.budget.spend(spent_us)
         return matched_rows
 
     def step(self, reader: BatchReader) -> Iterator[int]:
         """Works for about a millisecond, and yields the rows in which it has found matches."""
         if (head := self.unexamined.head()) is None:
-            self._enter_block(reader)
+            self._enter_block()
             return
         available = self._available
-        budget = reader.budget
-        selector = self._compiled(reader)
+        selector = self._compiled()
         _, offset, row_id = head
         row = available.rows[row_id]
-        until_us = budget.spent_us + _STEP_US
+        has_time = time_slice(_STEP_NS)
         # Other scans may have read these records since this one has entered their block.
         block, delta = available.locate(offset)
         if excluded := selector.excluded(block):
             block_start = offset - delta
             self.unexamined.discard(row_id, _relative_to_row(excluded, block_start, row))
-            budget.spend(ROW_US)
         examined = 0
         matched = 0
-        candidates = lowest(self.unexamined.visible(row_id), _STEP_US // _RECORD_US)
+        candidates = lowest(self.unexamined.visible(row_id), _STEP_RECORDS_MAX)
         for delta, record in until_miss(_records_of(row, candidates, reader)):
             values = selector_lookup(record, row.history.delivery_count + 1)
             if selector.selects(*available.locate(row.base_offset + delta), values):
                 matched |= 1 << delta
             examined |= 1 << delta
-            budget.spend(_RECORD_US + values.spent_us)
-            if budget.spent_us >= until_us:
+            if not has_time():
                 break
         self.evaluations += examined.bit_count()
         self.unexamined.discard(row_id, examined)
@@ -181,19 +174,15 @@ class SelectorScan:
             self.matches.add(row_id, matched)
             yield row_id
 
-    def _enter_block(self, reader: BatchReader) -> None:
+    def _enter_block(self) -> None:
         """Moves past the next block, and adds its records that may match to `unexamined`."""
         available = self._available
         start = self.position
         self.position, row_ids = available.block_from(start)
         block, delta = available.locate(self.position - 1)
-        reader.budget.spend(ROW_US)
-        excluded = self._compiled(reader).excluded(block) if row_ids else 0
-        if excluded:
-            is_cached = block in available.block_bits  # Otherwise `bits_in` visits every row.
-            reader.budget.spend(0 if is_cached else len(row_ids))
-            if not available.bits_in(block) & ~excluded:
-                return  # The index excludes the whole block.
+        excluded = self._compiled().excluded(block) if row_ids else 0
+        if excluded and not available.bits_in(block) & ~excluded:
+            return  # The index excludes the whole block.
         block_start = self.position - 1 - delta
         for row_id in row_ids:
             row = available.rows[row_id]
@@ -201,14 +190,12 @@ class SelectorScan:
             bits = passed & ~_relative_to_row(excluded, block_start, row)
             if bits:
                 self.unexamined.add(row_id, bits)
-            reader.budget.spend(ROW_US if bits else 1)
 
-    def _compiled(self, reader: BatchReader) -> IndexedSelector:
-        """Compiles within the budget, because all consumers reach a new leader at once."""
+    def _compiled(self) -> IndexedSelector:
+        """Compiles in a step of the scan, because all consumers reach a new leader at once."""
         if self._selector is None:
             index = self._available.equalities
-            self._selector = IndexedSelector(compile_selector(self._text), index, reader.budget)
-            reader.budget.spend(compiling_us(self._text))
+            self._selector = IndexedSelector(compile_selector(self._text), index)
         return self._selector
 
 

@@ -25,7 +25,6 @@ from heapq import heapify, heappop, heappush
 
 from node.base.background.weak import weakly
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import ROW_US
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
@@ -221,7 +220,6 @@ class Targeting:
         return -1 if scan is None else scan.matches.bits.get(row_id, 0)
 
     def _row_changed(self, row_id: int, row: Waiting, gained: int) -> None:
-        self.reader.budget.spend(len(self.scans) // 2)
         first = row.base_offset + first_bit(gained) if gained else sys.maxsize
         for scan in self.scans.values():
             if first < scan.position or row_id in scan.matches.bits:
@@ -242,7 +240,6 @@ class Targeting:
         now = asyncio.get_running_loop().time()
         self._running = []
         kept = 0
-        self.reader.budget.spend(len(self.scans))
         for key, scan in list(reversed(self.scans.items())):
             if scan.consumers or scan.callers:
                 self._running.append(scan)
@@ -274,7 +271,7 @@ class Targeting:
             records = records_from(start, self._available, reader)
             for scan in self._running:
                 if records is not None and scan.position == start and has_time():
-                    self._announce(scan, scan.catch_up(records, reader))
+                    self._announce(scan, scan.catch_up(records))
             has_time = reader.budget.time_slice()
         busy = deque(scan for scan in self._running if scan.has_work)
         busy.rotate(-self._steps)
@@ -383,7 +380,6 @@ class Targeting:
                     (consumer, None) for consumer in scan.consumers if consumer.number
                 )
         if (groups := self.groups) is not None:
-            self.reader.budget.spend(len(groups.diverted.lanes))
             if groups.is_full:  # Only its owner can get past the first ready record.
                 return dict.fromkeys(self._consumers.values())
             for session, lane in groups.diverted.lanes.items():
@@ -413,7 +409,6 @@ class Targeting:
         self, consumer: AttachedConsumer, leases: LeaseBuilder, shares: dict[SelectorScan, int]
     ) -> bool:
         """Leases or sets aside the consumer's next records. Returns False if it cannot."""
-        self.reader.budget.spend(ROW_US)
         if (head := self._next(consumer)) is None:
             return False
         backlog = self.backlog
@@ -476,7 +471,6 @@ class Targeting:
         scan = self._scan_of.get(consumer.number)
         rivals: Iterable[AttachedConsumer] = unselective if scan is None else scan.consumers
         for rival in rivals:
-            self.reader.budget.spend(1)
             count = groups.count(rival.number)
             if count >= fewest or not rival.is_active or rival.records_left <= 0:
                 continue

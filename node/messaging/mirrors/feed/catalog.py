@@ -8,7 +8,6 @@ wants verified. A key without a row tells it to remove its copy.
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
@@ -18,6 +17,7 @@ from typing import Any
 from cluster.controller.commands import Done
 from node.base.rpc.call import HOLD_S, Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.pace import pause_if_due
 from node.messaging.mirrors.context import MirrorContext
 from node.store.metadata import kinds
 from node.store.metadata.catalog import TopicCatalog
@@ -38,7 +38,6 @@ from node.v1 import mirror_feed_pb2 as pb
 from quorumq.v1.mirrors_pb2 import MirrorConfig
 
 KEYS_MAX = 200  # of each kind in one request or response
-_KEYS_PER_STEP = 25
 _RESPONSE_BYTES = 2 << 20  # A response ends with the row that takes it beyond this.
 _WAIT_S_MAX = 30.0
 # The listing has the topics with their rows, and then the other tables.
@@ -227,17 +226,17 @@ class SelectedRows:
     async def add_some(self, row_keys: Iterable[str], *, reports_absence: bool) -> int:
         """Adds rows until the response is full, and returns the number of keys that it has used."""
         count = 0
-        for count, key in enumerate(row_keys, 1):
+        for key in row_keys:
+            count += 1
             self.add(key, reports_absence=reports_absence)
             if self._size >= _RESPONSE_BYTES:
                 break
-            if count % _KEYS_PER_STEP == 0:
-                await asyncio.sleep(0)
+            await pause_if_due()
         return count
 
     async def verify(self, row_keys: Iterable[str]) -> None:
         """Reports every absence, but includes the other rows only while there is room."""
-        for count, key in enumerate(row_keys, 1):
+        for key in row_keys:
             size_before = self._size
             rows_before = len(self._response.rows)
             try:
@@ -249,8 +248,7 @@ class SelectedRows:
                 for omitted in self._response.rows[rows_before:]:
                     del self._added[omitted.key]
                 del self._response.rows[rows_before:]
-            if count % _KEYS_PER_STEP == 0:
-                await asyncio.sleep(0)
+            await pause_if_due()
 
     def add(self, key: str, *, reports_absence: bool) -> None:
         """Adds the row of a key. A row that is not to be copied counts as absent."""

@@ -11,7 +11,7 @@ from dataclasses import replace
 from node.base.records.batches import batch_of
 from node.base.records.ingest import ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.delivery.dead_letters.letters import encoded
 from node.delivery.dead_letters.targets import address_of, partition_of_key
 from node.messaging.mirrors.context import MirrorContext

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.log.redis_streams import index
 from node.log.redis_streams.batch import deleted_at_once
 from node.log.redis_streams.pages import fill_between
@@ -34,9 +34,6 @@ from node.v1.entries_pb2 import EntryPage
 # The limits of one command.
 _SETTLED_MAX = 1_000
 _CONSUMERS_MAX = 500
-# The estimated costs of finding an id with and without reading the index.
-_SEARCH_US = 200
-_STEP_US = 20
 _BEYOND_ALL_OFFSETS = 1 << 62
 _UNCHANGED = pb.CopiedStream.OUTCOME_UNSPECIFIED
 _CHANGED = pb.CopiedStream.OUTCOME_CHANGED
@@ -123,7 +120,6 @@ async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[i
     one command. The list is flat: first offset, end offset, first offset, and so on."""
     machine = store.machine
     source_ids = set(unpack_ids(source.ids))
-    pace = WorkPace()
     offset = index.offset_after(store, unpack_id(source.first_id) - 1)
     end = index.offset_after(store, unpack_id(source.last_id))
     removed = list[int]()
@@ -144,7 +140,7 @@ async def _deleted_ranges(store: PartitionStore, source: pb.SourceIds) -> list[i
                 else:
                     removed += candidate, candidate + 1
         offset = row.next_offset
-        await pace.spend(_SEARCH_US + row.record_count)
+        await pause_if_due()
     if removed and not machine.compacted.has_room_for_aborts:
         raise RequestRefused("QUOTA", "it has too many deleted entries among the others; trim it")
     return removed
@@ -226,7 +222,6 @@ async def _add_pending(
     cannot become pending.
     """
     search = _RisingSearch(store)
-    pace = WorkPace()
     settled = set(change.settled_offsets)
     previous_offset = _offset_before(group, unpack_id(source.first_id))
     fetcher = Fetcher()
@@ -236,7 +231,7 @@ async def _add_pending(
         if entry is not None:
             offset = entry.offset
         else:
-            await pace.spend(_SEARCH_US if entry_id > search.reach else _STEP_US)
+            await pause_if_due()
             offset, is_stored = await fetcher.read(search.offset_from, entry_id)
             if not is_stored:
                 end = offset

@@ -17,7 +17,7 @@ from cluster import features
 from cluster.api import Throttled
 from node.base.records.ingest import ingest_steps
 from node.base.rpc.errors import RequestRefused
-from node.base.work.steps import in_turns
+from node.base.work.pace import in_turns
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.other_brokers import stream_changes
 from node.partition.commands import (

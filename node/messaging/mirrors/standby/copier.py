@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from node.base.background.timing import wait_at_most
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.copying.capture_reader import CaptureReader
 from node.log.copying.importer import PartitionImporter, filling_commands, kept_loaded
 from node.messaging.mirrors.context import OWN_STAMP, MirrorWriter
@@ -32,7 +32,6 @@ from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.v1 import backup_pb2 as pb
 
-_HOLES_PER_STEP = 100
 _RELEASE_TIMEOUT_S = 1.0
 _Ranges = Sequence[tuple[int, int]]  # the first offset and the end of each
 
@@ -160,5 +159,4 @@ async def located(writer: MirrorWriter, local: LocalReplica, gaps: _Ranges) -> l
     if gaps:
         await writer.flush()
     fetcher = Fetcher()
-    paced = PacedItems(gaps, _HOLES_PER_STEP)
-    return [await fetcher.read(local.store.located, first, end) async for first, end in paced]
+    return [await fetcher.read(local.store.located, first, end) async for first, end in paced(gaps)]

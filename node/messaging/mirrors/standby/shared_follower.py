@@ -22,7 +22,7 @@ from cluster.api import NotLeader
 from cluster.controller.model import number_of
 from node.base.rpc.backup_methods import EXPORT_INSTANCES
 from node.base.rpc.fan_out import for_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.log.copying.bulk import BulkWriter
 from node.messaging.mirrors.context import MirrorWriter
 from node.messaging.mirrors.feed.logs import PROBED_MAX
@@ -36,8 +36,6 @@ from node.v1 import backup_pb2
 from node.v1 import mirror_feed_pb2 as pb
 
 _INSTANCES_AT_ONCE = 32
-_LOADS_PER_STEP = 8
-_ENTRIES_PER_STEP = 128
 _CURSOR_ENTRIES = 200  # The stored cursor may be so far behind.
 _OUTDATED_MS = 1_000  # After so long, a result no longer shows where the source's log ends.
 
@@ -229,7 +227,7 @@ class SharedFollower(Follower):
         copies and `indexes` their `_source_index`, both by the source's topic id."""
         bulk = BulkWriter(self._context.router, writer, self._host)
         batches = result.batches[:]
-        async for entry in PacedItems(result.entries, _ENTRIES_PER_STEP):
+        async for entry in paced(result.entries):
             topic = topics.get(entry.topic_id)
             if not (topic and entry.index > indexes[entry.topic_id] and entry.data):
                 continue
@@ -242,8 +240,7 @@ class SharedFollower(Follower):
         await writer.flush()
 
     async def _source_indexes(self, topics: Sequence[Topic]) -> dict[str, int]:
-        paced = PacedItems(topics, _LOADS_PER_STEP)
-        return {topic.source_id: self._source_index(topic) async for topic in paced}
+        return {topic.source_id: self._source_index(topic) async for topic in paced(topics)}
 
     async def _check(self, writer: MirrorWriter, result: pb.Pulled, numbers: list[int]) -> None:
         """Copies those of the instances that differ from the source's, and moves the cursor."""
@@ -318,7 +315,7 @@ class SharedFollower(Follower):
         writer = MirrorWriter(self._context, self._run.row, self._host)
         bulk = BulkWriter(self._context.router, writer, self._host)
         others = []
-        async for instance in PacedItems(instances, _LOADS_PER_STEP):
+        async for instance in paced(instances):
             topic = topics[instance.number]
             index = indexes[instance.number]
             if index and bulk.may_import(topic.number, instance):

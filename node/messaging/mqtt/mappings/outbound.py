@@ -22,8 +22,7 @@ from node.base.counters import NodeCounters
 from node.base.records.headers import remove_route
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import BYTES_PER_US
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.delivery.subscriptions.service import AdminSubscriptions
 from node.log.partition_growth.order import GrowthOrder
 from node.messaging.mqtt.log_records import LogRecord, read_records
@@ -46,10 +45,6 @@ _LAZY_COMMIT_S = 1.0
 _RETRY_S_MAX = 5.0
 _FAILURES_BEFORE_WARNING = 3
 _UPDATED_GROUPS_PER_S = 10_000
-# These are the estimated costs of skipping a record, of matching a filter, and of converting one.
-_SKIP_US = 3
-_MATCH_US = 5
-_MESSAGE_US = 30
 
 _FAILURES = RequestRefused, RaftRefused, ProposalLost, ProposalOutcomeUnknown
 
@@ -84,7 +79,6 @@ class _Forwarder:
         self._topic_id = target.row.topic_id
         self._subscription_id = target.row.subscription_id
         self._changed = asyncio.Event()
-        self._pace = WorkPace()
         self._fetcher = Fetcher()
         self._committed: Position | None = None  # The stored position differs after a seek.
         self._commit_due = Deadline(0)
@@ -169,13 +163,10 @@ class _Forwarder:
         prefix = f"m{name_hash:x}:{self._local.partition}:{_seek_id(position)}:"
         for logged in self._unread:
             self._offset = logged.offset + 1
-            cost_us = _SKIP_US
-            if not logged.record.protocol_data.startswith(MQTT_PROTOCOL):
-                cost_us += _MATCH_US * len(target.filters)
-                if (message := self._message(target, logged)) is not None:
-                    self._outgoing.append((message, f"{prefix}{logged.offset}"))
-                    cost_us += _MESSAGE_US + len(message.payload) // BYTES_PER_US
-            await self._pace.spend(cost_us)
+            is_from_mqtt = logged.record.protocol_data.startswith(MQTT_PROTOCOL)
+            if not is_from_mqtt and (message := self._message(target, logged)) is not None:
+                self._outgoing.append((message, f"{prefix}{logged.offset}"))
+            await pause_if_due()
             if len(self._outgoing) == BATCH_MESSAGES_MAX:
                 return
         self._offset = self._unread_end
@@ -204,7 +195,7 @@ class _Forwarder:
                 if not publisher.has_room_at(message.qos):
                     await publisher.room_at(message.qos)
                 results.append(publisher.publish(message, dedup_id=dedup_id))
-                await self._pace.spend(_MESSAGE_US + len(message.payload) // BYTES_PER_US)
+                await pause_if_due()
             await asyncio.wait(results)
         finally:
             publisher.withdraw()  # If this term ends, the next leader repeats the batch.

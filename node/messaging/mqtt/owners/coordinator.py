@@ -29,7 +29,7 @@ from typing import Any, TypeVarTuple
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import Timers, wait_at_most
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.mqtt.owners.duties import Duties
 from node.messaging.mqtt.owners.lease import LEASE_S, RENEW_EVERY_S
 from node.messaging.mqtt.owners.rows import LEASES, CoordinatorRows
@@ -202,7 +202,7 @@ class CoordinatorTerm:
             if number:
                 self._leases[number] = _Lease(pb.MqttTenureRow.FromString(value), self._now())
         self._has_leases.set()
-        async for key in PacedItems(sorted(stored.keys() - {LEASES}), _CLAIMS_PER_TURN):
+        async for key in paced(sorted(stored.keys() - {LEASES})):
             for epoch, value in sorted(stored.get(key, {}).items()):
                 self._restore(key, epoch, pb.MqttClaimRow.FromString(value))
             self._notify_claims(key)
@@ -261,7 +261,7 @@ class CoordinatorTerm:
         orphans, self._orphans = self._orphans, []
         # A claim behind another one was never granted, so it has no will. It must go first.
         orphans.sort(key=lambda claim: -claim.epoch)
-        async for claim in PacedItems(orphans, _CLAIMS_PER_TURN):
+        async for claim in paced(orphans):
             is_first = self._connected_claims(claim.key)[0] is claim
             if is_first:
                 self._abandon(claim)

@@ -12,8 +12,7 @@ from itertools import islice
 
 from cluster.api import NotLeader
 from node.base.filters.topic_filters import has_wildcards, matches_topic, name_fault
-from node.base.work.budget import BYTES_PER_US
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.log.read.held_back import await_transactions
 from node.log.redis_streams.pages import fill_at
 from node.messaging.mqtt.log_records import LogRecord, read_records
@@ -32,11 +31,6 @@ _SCANNED_MAX = 5_000
 _PAGE_BYTES = 1 << 20
 _READS_MAX = 16
 _SWEPT_MAX = 1_000  # names for each page, while the index is full
-# These are the estimated costs of a page, of applying or returning a record, and of a match.
-_PAGE_US = 100
-_RECORD_US = 15
-_MATCH_US = 6
-_MATCHED_BYTES_PER_US = 20
 
 
 class _IndexedTopic:
@@ -48,15 +42,14 @@ class _IndexedTopic:
         self.used_at = 0.0
         self._now_ms = now_ms
         self._index = RetainedIndex()
-        self._lock = asyncio.Lock()  # Callers take turns, so that they share one pace.
-        self._pace = WorkPace()
+        self._lock = asyncio.Lock()  # Callers take turns, so that they share one time slice.
         self._unapplied: Iterator[LogRecord] = iter(())  # read from the log, but not indexed yet
         self._next_offset = 0  # the offset after `_unapplied`
         self._sweep_from = b""  # the name at which the next sweep begins
 
     async def page(self, request: ReadRetainedRequest) -> RetainedPage:
         async with self._lock:
-            await self._pace.spend(_PAGE_US)
+            await pause_if_due(owner=self._lock)
             page = None
             while page is None:
                 await self._catch_up()
@@ -80,7 +73,7 @@ class _IndexedTopic:
                         self._index.remove(name)
                     else:
                         self._index.put(name, offset, expires_at_ms, size)
-                await self._pace.spend(_RECORD_US + size // BYTES_PER_US)
+                await pause_if_due(owner=self._lock)
             begin = self._next_offset
             if begin >= end:
                 return
@@ -120,7 +113,7 @@ class _IndexedTopic:
             del offsets[:handled_count]
             records.update((Record.FromString(data).key, data) for data in found.records)
             if not offsets:
-                await self._pace.spend(_RECORD_US * len(records) + found.ByteSize() // BYTES_PER_US)
+                await pause_if_due(owner=self._lock)
                 return records
             await asyncio.sleep(0)
         return None
@@ -143,7 +136,7 @@ class _IndexedTopic:
             elif not topic_filter or matches_topic(topic_filter, last_name.decode()):
                 matches.append(entry)
                 size += entry.record_bytes
-            await self._pace.spend(_MATCH_US + len(last_name) // _MATCHED_BYTES_PER_US)
+            await pause_if_due(owner=self._lock)
         else:  # No candidate is left, so this is the last page.
             last_name = b""
         for name in expired:

@@ -220,7 +220,7 @@ def _messages(page: RetainedPage) -> Steps[list[MqttMessage]]:
     messages = []
     for message in map(_message, page.records, page.expires_at_ms):
         messages.append(message)
-        yield message.conversion_us
+        yield
     return messages
 
 

@@ -3,8 +3,7 @@
 Each persistent session and each shared subscription has a queue. A queue gets one copy, however
 many of its filters match, and queues that need the same copy share a `Route`.
 
-The matching queues, the *audience*, are read in *slices* of limited size. A `Steps` generator
-yields its estimated cost in microseconds, so that its runner can pace it.
+The matching queues, the *audience*, are read in *slices* of limited size.
 """
 
 from __future__ import annotations
@@ -26,8 +25,6 @@ from node.store.metadata.routing.filter_index import FilterKind, Subscriber
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind, StoredExchange
 
 SLICE_QUEUES = 1_000
-_QUEUE_US = 30
-_SCAN_US = 100
 _ITEMS_PER_SLICE = 10  # what a cached slice counts towards CACHED_ITEMS_MAX, besides its contents
 _ITEMS_PER_QUEUE = 3
 _CACHED_NAMES_MAX = 4_096
@@ -126,7 +123,7 @@ class Audience:
             match = tuple(subscribers)
             if serves_mqtt(self._catalog, number_of(topic_id)):
                 matches.append(match)
-            yield _QUEUE_US * len(match)
+            yield
             if len(matches) == SLICE_QUEUES:
                 return Slice(self._namespace, matches, is_last=False)
         return Slice(self._namespace, matches, is_last=True)
@@ -139,7 +136,7 @@ class Audience:
             rest = self._catalog.filters.subscribers(self._namespace, kind, topic_filter)
             if (first := next(rest, None)) is not None:
                 lists.append(chain((first,), rest))
-            yield _SCAN_US
+            yield
         return lists
 
 

@@ -20,6 +20,7 @@ from node.base.background.timing import RETRY_S, wait_at_most
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.work.pace import time_slice
 from node.delivery.push.source import (
     NO_OPTIONS,
     ConsumerOptions,
@@ -44,7 +45,8 @@ from quorumq.v1.records_pb2 import CODEC_ZSTD, Record
 _FULL_WAIT_S = 1.0
 _CONTENDED_FULL_WAIT_S = 0.02
 _THROTTLED_S_MAX = 10.0
-_TURN_US = 10_000  # the work of all cursors in one iteration of the event loop
+_TURN_NS = 10_000_000  # for all cursors in one iteration of the event loop
+_STEP_NS = 2_500_000  # Cursors take turns after this long.
 
 # A cursor takes no further batch while it has this much to deliver.
 BUFFER_BYTES_MAX = 512 << 10
@@ -53,10 +55,6 @@ _KEPT_BYTES_MAX = 64 << 10
 # This many of the most recently active cursors keep their whole buffers even then.
 _SPARED_CURSORS = 4
 _TRUNCATED_PER_TURN = 16
-# These estimate the cost of a delivery, and bound the work of one step.
-_RECORD_US = 25
-_HEADER_US = 2
-_STEP_US = 2_500
 
 
 class TopicReader:
@@ -146,10 +144,10 @@ class TopicReaders:
 
     def _turn(self) -> None:
         self._is_turn_due = False
-        spent_us = 0
-        while self._busy and spent_us < _TURN_US:
+        has_time = time_slice(_TURN_NS)
+        while self._busy and has_time():
             cursor, _ = self._busy.popitem(last=False)
-            spent_us += cursor.work()
+            cursor.work()
         if self.holding:
             self._release_memory()
         if self._busy:
@@ -388,16 +386,16 @@ class TopicCursor(ReadOnlySource):
         if self._receiver is not None:
             self._receiver.cancelled(why)
 
-    def work(self) -> int:
-        """Delivers a few records, and returns the estimated microseconds that this took."""
+    def work(self) -> None:
+        """Delivers records for one step."""
         passed = 0
-        spent_us = 1
+        has_time = time_slice(_STEP_NS)
         buffer = self._buffer
         while buffer.batches:
             receiver = self._receiver
             if receiver is None or receiver.room() <= 0:
                 break
-            if spent_us > _STEP_US:
+            if passed and not has_time():
                 self._readers.schedule(self)
                 break
             batch = buffer.batches[0]
@@ -406,13 +404,7 @@ class TopicCursor(ReadOnlySource):
             self._pass_record(batch)
             passed += 1
             count = 1 if self._replay is None else self._replayed(self._replay, batch, offset)
-            if not count:
-                spent_us += 1
-                continue
-            is_wanted, examining_us = self._examine(batch, offset, record)
-            spent_us += examining_us
-            if is_wanted:
-                spent_us += _RECORD_US + _HEADER_US * len(record.headers)
+            if count and self._wants(batch, offset, record):
                 receiver.deliver(SourcedMessage(record, count, (batch.partition, offset, count)))
         if passed:
             self._readers.load.delivered(self, passed, has_backlog=bool(buffer.batches))
@@ -421,7 +413,6 @@ class TopicCursor(ReadOnlySource):
             self._readers.holding[self] = None
         elif self.reader is None and self._receiver is not None and self._receiver.room() > 0:
             self._readers.join(self, self._positions)
-        return spent_us
 
     def _replayed(self, replay: Replay, batch: ReadBatch, offset: int) -> int:
         """Returns a record's delivery count, or 0 to skip it. After the last requeued record, the
@@ -435,8 +426,8 @@ class TopicCursor(ReadOnlySource):
                 self._seek(replay.passed)
         return count
 
-    def _examine(self, batch: ReadBatch, offset: int, record: Record) -> tuple[bool, int]:
-        """Returns whether the receiver wants the record, and the microseconds that this took."""
+    def _wants(self, batch: ReadBatch, offset: int, record: Record) -> bool:
+        """Returns whether the record is unexpired and matches the receiver's selector."""
         time = self._readers.time
         if record.ttl_ms:
             ends_ms = time.ignored.undated_ms(batch.append_time_ms) + record.ttl_ms
@@ -444,11 +435,8 @@ class TopicCursor(ReadOnlySource):
         else:
             has_expired = record.expires_at_ms > 0 and time.has_passed(record.expires_at_ms)
         if has_expired:
-            return False, 1
-        if self._selector is None:
-            return True, 1
-        values = selector_lookup(record)
-        return self._selector.selects(values), 1 + values.spent_us
+            return False
+        return self._selector is None or self._selector.selects(selector_lookup(record))
 
     def _pass_record(self, batch: ReadBatch) -> None:
         self._buffer.record_index += 1

@@ -69,9 +69,9 @@ class StreamCursor(TopicCursor):
             if is_stalled and not await self._readers.has_record(self.topic, self._next_offset):
                 return
 
-    def work(self) -> int:
+    def work(self) -> None:
         self._has_worked.set()
-        return super().work()
+        super().work()
 
     @property
     def _next_offset(self) -> int:
@@ -81,19 +81,12 @@ class StreamCursor(TopicCursor):
         offset = await self._views.offset_of(self.topic, StreamStart(), Deadline.of(BrokerCall()))
         return (offset,)
 
-    def _examine(self, batch: ReadBatch, offset: int, record: Record) -> tuple[bool, int]:
+    def _wants(self, batch: ReadBatch, offset: int, record: Record) -> bool:
         value_filter = self._options.value_filter
         condition = self._options.condition
-        is_wanted = offset >= self._first_offset
-        spent_us = 1
-        if is_wanted and value_filter is not None:
-            is_wanted = value_filter.selects(record)
-            spent_us += len(record.headers)
-        if is_wanted and condition is not None:
-            is_wanted, condition_us = condition(record)
-            spent_us += condition_us
-        if is_wanted and self._selector is not None:
-            values = selector_lookup(record)
-            is_wanted = self._selector.selects(values)
-            spent_us += values.spent_us
-        return is_wanted, spent_us
+        return (
+            offset >= self._first_offset
+            and (value_filter is None or value_filter.selects(record))
+            and (condition is None or condition(record))
+            and (self._selector is None or self._selector.selects(selector_lookup(record)))
+        )

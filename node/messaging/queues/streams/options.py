@@ -43,11 +43,11 @@ class ValueFilter(NamedTuple):
 
 
 class StreamOptions(NamedTuple):
-    """A message must pass both filters. `condition` also returns the microseconds that it took."""
+    """A message must pass both filters."""
 
     start: StreamStart = StreamStart()
     value_filter: ValueFilter | None = None
-    condition: Callable[[Record], tuple[bool, int]] | None = None
+    condition: Callable[[Record], bool] | None = None
     redelivers: bool = False  # A requeued message returns, as in JMS but unlike in RabbitMQ.
 
 

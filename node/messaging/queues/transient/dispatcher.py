@@ -11,6 +11,7 @@ loaded or the outbox of dead letters is full, and the queue's `Wakeup` resumes i
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from math import inf
 
 from node.delivery.push.rotation import ReceiverRotation
@@ -123,7 +124,7 @@ class MemoryDispatcher:
         """Delivers or drops messages from the head, until the head has to wait."""
         if self.targeted is not None:
             # The rotation then has no receiver awake, so the loop below only drops messages.
-            self._dispatch_targeted(self.targeted, now)
+            self._host.budget.work.measure(partial(self._dispatch_targeted, self.targeted, now))
         dropped = 0
         while (head := self._available_head()) is not None:
             # A message with a TTL of 0 expires at `now`, and still goes to a waiting consumer.

@@ -9,13 +9,13 @@ from node.base.accounts import account_message
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.messaging.queues.handle import deletion_refusal
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.memory_queue import InMemoryQueue
 from node.messaging.queues.transient.service import TransientQueues
 from node.store.metadata.partition_router import PartitionRouter
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.topics.model import namespace_of
 from node.v1 import transient_pb2 as pb
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueInfo
@@ -60,7 +60,7 @@ class TransientInspector:
 
         await ask_all(sorted({target.node_id for target in targets}), ask)
         if policies := policies_of(self._router.catalog):
-            async for target in PacedItems(targets, MATCHED_PER_TURN):
+            async for target in paced(targets):
                 info = infos[target.token]
                 policies.matching(target.subject(self._router.catalog, info.config)).name_in(info)
         return [infos[target.token] for target in targets]

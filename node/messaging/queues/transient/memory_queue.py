@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from node.base.background.timing import Cancellable
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.delivery.push.source import (
     NO_OPTIONS,
     ConsumerConflict,
@@ -43,8 +44,6 @@ from node.partition.accounts.balance import Balance
 from node.partition.queues.update import FINAL_REASONS, backoff_ms
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-
-_BROWSED_PER_TURN = 200
 
 
 class InMemoryQueue:
@@ -263,12 +262,9 @@ class InMemoryQueue:
     async def browse(self) -> AsyncIterator[SourcedMessage]:
         """Yields the messages that are ready now, and leaves them in the queue. Their receipts are
         their sort keys. It may skip those that are consumed meanwhile."""
-        seen = 0
         for span in self._dispatcher.ready.spans():
             for step in range(span.length):
-                seen += 1
-                if seen % _BROWSED_PER_TURN == 0:
-                    await asyncio.sleep(0)
+                await pause_if_due()
                 data: bytes | None = span.data
                 if span.page is not None:
                     data = await self._storage.fetch(span.page, span.first_index + step)

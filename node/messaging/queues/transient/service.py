@@ -19,7 +19,7 @@ from node.base.background.timing import RETRY_S, Timers
 from node.base.counters import NodeCounters
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.delivery.dead_letters.memory import MemoryLetters
 from node.log.events.service import EventLog
 from node.messaging.queues.transient import directory
@@ -44,7 +44,7 @@ from node.store.metadata.objects.commands import PutObject
 from node.store.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.earlier_ttls import keeps_expiries
-from node.store.metadata.policies.matching import MATCHED_PER_TURN, policies_of
+from node.store.metadata.policies.matching import policies_of
 from node.store.metadata.policies.precedence import DEAD_LETTER_FIELDS, values_of
 from node.store.metadata.policies.queues import exclusive_config
 from node.store.metadata.topics.model import namespace_of
@@ -99,7 +99,7 @@ class _PolicyUpdates:
     async def _follow_policies(self) -> None:
         while self._applied_changes != self._catalog.policy_changes:
             self._applied_changes = self._catalog.policy_changes
-            async for queue in PacedItems(list(self._held.values()), MATCHED_PER_TURN):
+            async for queue in paced(list(self._held.values())):
                 self.apply(queue)
 
 

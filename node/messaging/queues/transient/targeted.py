@@ -15,7 +15,7 @@ from heapq import heappop, heappush, heapreplace
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector, compile_selector
 from node.base.records.groups import group_of
-from node.base.work.budget import BYTES_PER_US, WorkBudget
+from node.base.work.budget import WorkBudget
 from node.delivery.push.source import ConsumerOptions, PushReceiver
 from node.delivery.queue.targeting.equality_index import EqualityIndex, IndexedSelector
 from node.delivery.queue.targeting.groups import GROUPS_MAX
@@ -30,8 +30,6 @@ from node.messaging.queues.transient.spill import SpillPage
 from node.partition.offset_bits import BLOCK_OFFSETS, first_bit
 from quorumq.v1.records_pb2 import Record
 
-_PARSE_US = 3
-_LISTED_ENTRIES_PER_US = 16
 _STALE_MAX = 1_000  # A heap may have this many entries beyond twice the ready ones.
 
 
@@ -100,7 +98,7 @@ class TargetedConsumers:
         consumer = _Consumer(receiver, selector, options.takes_over)
         self._consumers[receiver] = consumer
         if selector is not None:
-            consumer.indexed = IndexedSelector(selector, self._equalities, self._work)
+            consumer.indexed = IndexedSelector(selector, self._equalities)
         self._move_to_back(consumer)
 
     def remove(self, receiver: PushReceiver) -> None:
@@ -197,7 +195,6 @@ class TargetedConsumers:
         key = group_of(record, by_key=self._by_key)
         if key is None or key in self._groups:
             return finder
-        self._work.spend(len(self._rotation))
         rivals = (
             consumer
             for consumer in self._rotation
@@ -245,7 +242,6 @@ class TargetedConsumers:
         if (entries := consumer.entries) is None:
             entries = consumer.entries = self._ready.entries()
             consumer.ranges = {one for _, one in entries if isinstance(one, SpilledRange)}
-            self._work.spend(len(entries) // _LISTED_ENTRIES_PER_US)
         self._equalities.trim(len(self._ready))
         block = None
         excluded = 0  # a bitmap of the block's sort keys that the index rules out for the selector
@@ -255,7 +251,6 @@ class TargetedConsumers:
             if consumer.indexed is not None and block != sort_key // BLOCK_OFFSETS:
                 block = sort_key // BLOCK_OFFSETS
                 excluded = consumer.indexed.excluded(block)
-            self._work.spend(1)
             if isinstance(entry, SpilledRange) and sort_key < entry.sort_key:
                 heapreplace(entries, (entry.sort_key, entry))  # Its first messages have left.
             elif not entry.has(sort_key) or (page is not None and page.is_lost):
@@ -275,27 +270,21 @@ class TargetedConsumers:
                 self._load(page)
                 return None
             elif isinstance(entry, HeldMessage):
-                record = self._parsed(data)
+                record = Record.FromString(data)
                 if self._accepts(consumer, record, sort_key, entry.deliveries):
                     return entry, record
                 heappop(entries)
             else:
-                record = self._parsed(data)
+                record = Record.FromString(data)
                 if self._accepts(consumer, record, sort_key, deliveries=0):
                     return self._ready.split(entry, sort_key), record
                 heapreplace(entries, (sort_key + 1, entry))
         return None
 
-    def _parsed(self, data: bytes) -> Record:
-        self._work.spend(_PARSE_US + len(data) // BYTES_PER_US)
-        return Record.FromString(data)
-
     def _accepts(self, consumer: _Consumer, record: Record, sort_key: int, deliveries: int) -> bool:
         if consumer.indexed is not None:
             values = selector_lookup(record, deliveries + 1)
-            is_selected = consumer.indexed.selects(*divmod(sort_key, BLOCK_OFFSETS), values)
-            self._work.spend(values.spent_us)
-            if not is_selected:
+            if not consumer.indexed.selects(*divmod(sort_key, BLOCK_OFFSETS), values):
                 return False
         key = group_of(record, by_key=self._by_key) if self._groups else None
         group = None if key is None else self._groups.get(key)

@@ -12,7 +12,7 @@ from node.api.topics.topology import BYTES_LIMIT
 from node.base.filters.jms_fields import selector_lookup
 from node.base.filters.selector import Selector
 from node.base.rpc.errors import ignoring
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.protocols.activemq.destinations.feeds import Feed
 from node.protocols.activemq.destinations.parts import ClientParts
 from quorumq.v1 import admin_pb2 as pb
@@ -86,7 +86,6 @@ async def replicated_messages(
 async def temporary_messages(
     queue: ExclusiveQueue, selector: Selector | None
 ) -> AsyncIterator[SourcedMessage]:
-    pace = WorkPace()
     async for sourced in queue.browse():
         record, count, _ = sourced
         if selector is None:
@@ -95,7 +94,7 @@ async def temporary_messages(
         values = selector_lookup(record, count)
         if selector.selects(values):
             yield sourced
-        await pace.spend(values.spent_us)
+        await pause_if_due()
 
 
 class Browser(ReadOnlySource):

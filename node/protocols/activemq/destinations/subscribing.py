@@ -182,7 +182,7 @@ class FeedAttacher:
             self._add_allowed(wanted, self._exchange_targets())
         for member in self._members:
             if member.is_pattern:
-                yield self._directory.search_us
+                yield
             if self.durable:
                 candidates = self._durable_targets(self.durable, member)
             else:

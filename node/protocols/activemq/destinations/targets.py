@@ -14,7 +14,7 @@ from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi, SendTarget
 from node.api.destinations.directory import DEAD_LETTER_QUEUE, DIRECT_SUFFIX, subscriber_of
 from node.base.rpc.errors import RequestRefused, ignoring
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps, completed
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.errors import DestinationError, Problem, TemporaryDeleted
@@ -66,7 +66,7 @@ class SendTargets:
     done.
     """
 
-    def __init__(self, api: DestinationApi, work: PacedWork) -> None:
+    def __init__(self, api: DestinationApi, work: WorkBudget) -> None:
         self._work = work
         self._api = api
         self._version = 0  # of the catalog that `_cached` reflects
@@ -157,7 +157,7 @@ class SendTargets:
                 continue
             names = [member.name]
             if member.is_pattern:
-                yield self._api.directory.search_us
+                yield
                 names = self._api.visible_names(member.name, context, of_topics=member.is_topic)
             members.update((Destination(member.kind, name), None) for name in names)
             if len(members) > COPIES_MAX:

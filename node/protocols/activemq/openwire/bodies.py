@@ -33,7 +33,6 @@ _BYTES = BodyType.BYTES
 _QUICK_BYTES = 1_024
 _LENGTH_BYTES = 4  # before a text, and before a compressed BytesMessage
 _INFLATED_PIECE_BYTES = 64 << 10
-_INFLATING_US = 250
 
 
 def is_quick(message: Message, content: bytes, is_compressed: bool) -> bool:
@@ -146,4 +145,4 @@ def _inflated(data: bytes, start: int = 0) -> Steps[list[bytes]]:
             return pieces
         if not (compressed or piece):
             raise bad_message("the compressed body is incomplete")
-        yield _INFLATING_US
+        yield

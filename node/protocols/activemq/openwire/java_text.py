@@ -17,9 +17,6 @@ _SURROGATE = re.compile(rb"\xed[\xa0-\xbf]")
 _FOUR_BYTES = re.compile(rb"[\xf0-\xf4]")
 # A text may be cut before this: the start of a character that is not the second half of a pair.
 _BOUNDARY = re.compile(rb"[^\x80-\xbf\xed]|\xed[^\xb0-\xbf]")
-# Python handles each surrogate as an error, which makes such text this slow.
-SURROGATE_BYTES_PER_US = 2
-_BYTES_PER_US = 50
 PIECE_BYTES = 8 << 10
 
 
@@ -85,6 +82,5 @@ def converted(
         piece = data[start:end]
         start = end
         pieces.append(convert(piece))
-        is_slow = b"\xed" in piece or _FOUR_BYTES.search(piece)
-        yield len(piece) // (SURROGATE_BYTES_PER_US if is_slow else _BYTES_PER_US)
+        yield
     return pieces

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.admin.connections.calls import ClientActivity
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.protocols.activemq.openwire.errors import JmsError
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.output import Output
@@ -33,7 +33,7 @@ class Link(Protocol):
     output: Output
     activity: ClientActivity
     since_ms: int
-    work: PacedWork
+    work: WorkBudget
     intake: Intake
     tasks: TaskGroup
 

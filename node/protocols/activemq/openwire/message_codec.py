@@ -65,7 +65,6 @@ _AFTER_USER = bytes(19)  # the fields from `came_over_bridge` to `broker_out_ms`
 _SINGLE_ACK_END = Struct(">qix")  # the tag, the count, and no poison cause
 _DISPATCH_HEAD = Struct(">ib5x")  # the size, the type, and _NO_COMMAND
 _COPIED_BYTES_MAX = 1 << 20  # A larger frame is copied in two steps.
-_COPIED_BYTES_PER_US = 500
 
 H = TypeVar("H")
 
@@ -261,7 +260,7 @@ def dispatch_steps(
         )
     )
     if len(rest) > _COPIED_BYTES_MAX:
-        yield len(rest) // _COPIED_BYTES_PER_US
+        yield
     return _DISPATCH_HEAD.pack(len(rest) + 6, c.MessageDispatch.TYPE) + rest
 
 

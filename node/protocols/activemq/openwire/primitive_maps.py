@@ -4,7 +4,7 @@ A map is a four-byte count followed by its entries. An entry is a name, a *tag* 
 value's type, and the value. A list has the same form without names.
 
 The bodies of MapMessage and StreamMessage use the same encoding. Large maps are converted by
-generators (`Steps`), which yield their estimated cost in microseconds so that other work can run.
+generators (`Steps`), so that other work can run between their steps.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from node.protocols.activemq.openwire.encoding import (
 )
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.java_text import (
-    SURROGATE_BYTES_PER_US,
     converted,
     decode_java,
     from_utf8,
@@ -65,9 +64,7 @@ _NUMBERS: dict[int, tuple[Struct, type]] = {
 }
 _TAGS = {kind: (bytes([tag]), layout) for tag, (layout, kind) in _NUMBERS.items()}
 _SHORT_STRING_BYTES_MAX = 8_190
-_STEP_BYTES = 2_048  # Reading yields after this much input.
-_STEP_US = 500  # Writing yields after this much estimated work.
-_VALUE_US_MAX = 30_000  # caps the estimate for a step with a very large value
+_STEP_BYTES = 2_048  # Reading and writing yield after this much.
 
 
 class _MapReader(WireReader):
@@ -205,11 +202,11 @@ def map_steps(data: bytes) -> Steps[dict[str, PropertyValue]]:
             values[name] = Nested(data[start : reader.at])
         elif tag == _BIG_STRING:
             values[name] = yield from _big_string(reader.take(reader.number(INT)))
-            counted += reader.at - start  # `_big_string` yields its own cost.
+            counted += reader.at - start  # `_big_string` takes its own steps.
         else:
             values[name] = reader.scalar(tag)
         if reader.at - counted >= _STEP_BYTES:
-            yield (reader.at - counted) // SURROGATE_BYTES_PER_US
+            yield
             counted = reader.at
     return values
 
@@ -231,16 +228,15 @@ def write_map(values: Mapping[str, PropertyValue]) -> bytes:
 def map_pieces(values: Mapping[str, PropertyValue]) -> Steps[list[bytes]]:
     """Writes a map in steps, and returns the pieces to join."""
     parts = [INT.pack(len(values))]
-    spent_us = 0
+    size = 0
     for name, value in values.items():
         encoded = utf_bytes(name)
         data = _value_bytes(value)
         parts += USHORT.pack(len(encoded)), encoded, data
-        bytes_per_us = 1 if type(value) is Nested else 200  # A nested value has to be validated.
-        spent_us += 2 + len(encoded) // 16 + len(data) // bytes_per_us
-        if spent_us >= _STEP_US:
-            yield min(spent_us, _VALUE_US_MAX)
-            spent_us = 0
+        size += USHORT.size + len(encoded) + len(data)
+        if size >= _STEP_BYTES:
+            yield
+            size = 0
     return parts
 
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 
-from node.base.work.runners import NotQuick
+from node.base.work.budget import NotQuick
 from node.base.work.steps import Steps
 from node.protocols.activemq.destinations.client import Client, SendListener
 from node.protocols.activemq.destinations.errors import DestinationError

@@ -16,7 +16,6 @@ NAME_LENGTH_MAX = 1_000
 _QUOTED_LENGTH_MAX = 200
 # Headers with more characters are escaped in pieces of this length, which take up to this long.
 _PIECE_LENGTH = 4_095  # Base64 needs a multiple of three.
-_PIECE_US = 400
 _HEADER_WEIGHT = 32  # A header costs as much as this many characters.
 _has_integer_form = re.compile(r" *[+-]?[0-9]{1,19} *").fullmatch
 
@@ -130,7 +129,7 @@ def frame_steps(command: str, headers: SentHeaders, body: bytes, version: Versio
                 length += len(piece) + _HEADER_WEIGHT
                 if length >= _PIECE_LENGTH:
                     length = 0
-                    yield _PIECE_US
+                    yield
     return b"".join([*pieces, b"\n\n", body, b"\0\n"])
 
 

@@ -18,7 +18,7 @@ from node.api.exchanges.publishing import RoutedMessage
 from node.api.queues.consuming import Consumption
 from node.api.queues.ledger import Settlement, enlist, receipt_of
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.protocols.activemq.destinations.client import Client
 from node.protocols.activemq.destinations.errors import DestinationError, Problem
 from node.protocols.amqp.parts import Waiting
@@ -39,9 +39,6 @@ from node.protocols.amqp10.termini import (
 
 _CAPABILITIES = ("amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn")
 _WAITING_MAX = 16  # Further requests of a link make its connection wait.
-# The estimated times to end a retirement, and each of its deliveries.
-_RETIREMENT_US = 50
-_RECEIPT_US = 2
 
 
 class LocalTransaction:
@@ -100,13 +97,12 @@ class LocalTransaction:
         await self._end_retirements(is_committed=False)
 
     async def _end_retirements(self, *, is_committed: bool) -> None:
-        pace = WorkPace()
         for retirement in self._retirements:
             if is_committed:
                 retirement.complete()
             else:
                 retirement.roll_back()
-            await pace.spend(_RETIREMENT_US + _RECEIPT_US * len(retirement.receipts))
+            await pause_if_due()
 
 
 class _Request(NamedTuple):

@@ -15,7 +15,7 @@ from node.api.exchanges.calls import ARGUMENTS_READ_MAX
 from node.api.queues.named_queues import QueueLocked
 from node.api.topics.topology import Topic
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import DECLARABLE_TYPES, declared_arguments, queue_type
 from node.protocols.amqp.declarations import REPLY_QUEUE, rabbitmq_texts, stripped
@@ -54,7 +54,6 @@ from quorumq.v1.routing_pb2 import Binding
 
 RESPONSE_BYTES_MAX = 1 << 20
 _PATH_LENGTH_MAX = 4_096
-_BINDINGS_PER_TURN = 20
 _BINDING_PATH = re.compile(r"src=([^;]+);dst([eq])=([^;]+);key=([^;]*);args=([^;]*)")
 # These are the fields of request bodies, with their defaults.
 _QUEUE_FIELDS = {"durable": True, "exclusive": False, "auto_delete": False}
@@ -219,7 +218,7 @@ class Operations:
         source, kind, destination, key, digest = map(decoded_name, found.groups())
         wanted = _binding(source, destination, key, kind == "q")
         candidates = await self._exchanges.bindings_like(wanted) if digest else [wanted]
-        async for binding in PacedItems(candidates, _BINDINGS_PER_TURN):
+        async for binding in paced(candidates):
             if _digest(binding) == digest:
                 await self._exchanges.unbind(binding)
 
@@ -233,7 +232,7 @@ class Operations:
         bindings = await self._exchanges.bindings_like(wanted)
         items: list[Encoded] = []
         size = 0
-        async for binding in PacedItems(bindings, _BINDINGS_PER_TURN):
+        async for binding in paced(bindings):
             items.append(Encoded(encode(_describe_binding(binding))))
             size += len(items[-1])
             if size > RESPONSE_BYTES_MAX:

@@ -7,7 +7,7 @@ from typing import Any
 
 from node.base.rpc.errors import ignoring
 from node.base.rpc.fan_out import for_each
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.protocols.amqp.handshake import node_name
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.http import json_input
@@ -21,7 +21,6 @@ _ARROW = " -> "
 _STATES = {"unread": "flow"}
 _REASON_BYTES_MAX = 200
 _DESCRIBED_AT_ONCE = 8
-_CLOSED_PER_TURN = 8
 
 
 async def all_connections(call: ManagementCall) -> list[pb.ConnectionInfo]:
@@ -56,7 +55,7 @@ async def close_connection(call: ManagementCall) -> JsonReply:
 
 
 async def close_of_user(call: ManagementCall) -> JsonReply:
-    async for info in PacedItems(await all_connections(call), _CLOSED_PER_TURN):
+    async for info in paced(await all_connections(call)):
         with ignoring("SESSION_NOT_FOUND"):  # It has closed meanwhile.
             await _close(call, info)
     return no_content()

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 from node.base.config.values import port_of
+from node.base.work.pace import paced
 from node.protocols.amqp.handshake import node_name
 from node.protocols.http import json_input
 from node.protocols.http.exchange import JsonReply
@@ -18,7 +18,6 @@ _DAY_MS = 86_400_000
 _DAYS = {"days": 1, "weeks": 7, "months": 30, "years": 365}
 _PROTOCOL_ALIASES = {"amqp091": "amqp", "amqp-0-9-1": "amqp", "amqps": "amqp/ssl"}
 _QUEUES_SHOWN = 100
-_TOPICS_PER_TURN = 100
 
 
 async def check_ready(call: ManagementCall) -> JsonReply:
@@ -48,14 +47,12 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     own = call.server.node.config.machine_id
     critical = []
     topics = await topology.all_topics(call.context) + topology.stand_ins()
-    for count, topic in enumerate(topics, 1):
+    async for topic in paced(topics):
         for partition in topology.partition_replicas(topic):
             live_nodes = [*map(topology.node_of, partition.live_replicas)]
             if _is_needed_for_majority(own, live_nodes, len(partition.replicas)):
                 critical.append({"name": topic.name, "type": "quorum"})
                 break
-        if count % _TOPICS_PER_TURN == 0:
-            await asyncio.sleep(0)
     if critical:
         reason = "partitions would lose their majority if this node were stopped"
         return _failed(reason, queues=critical[:_QUEUES_SHOWN])

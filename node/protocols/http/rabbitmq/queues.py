@@ -12,7 +12,7 @@ from functools import cache, lru_cache, partial
 
 from node.api.topics.topology import Topic
 from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.amqp import arguments
 from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
@@ -34,7 +34,6 @@ from quorumq.v1.policies_pb2 import Policy
 TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
 _COUNT_FIELDS = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
 _NODE_FIELDS = ("node", "leader", "members", "online")
-_QUEUES_PER_TURN = 128
 
 # Returns the effective definition for a namespace, a policy's name and an operator policy's name.
 _Definitions = Callable[[str, str, str], JsonObject]
@@ -165,7 +164,7 @@ async def _with_counts(call: ManagementCall, items: list[JsonObject]) -> list[_L
 
 async def _add_counts(call: ManagementCall, queues: Sequence[_Listed]) -> None:
     """Adds the states and the counts. A queue whose counts are only late is still running."""
-    async for item, info in PacedItems(queues, _QUEUES_PER_TURN):
+    async for item, info in paced(queues):
         if info.HasField("ready_messages"):
             item |= _counts(info)
         else:
@@ -192,7 +191,7 @@ async def _add_nodes(call: ManagementCall, queues: Sequence[_Listed]) -> None:
     names = dict.fromkeys(info.topic for _, info in queues if info.topic)
     topics = await topology.find_topics(names, call.context, within_s=0, is_for_sending=False)
     by_group: dict[int, JsonObject] = {}  # Shared queues have the nodes of their Raft group.
-    async for item, info in PacedItems(queues, _QUEUES_PER_TURN):
+    async for item, info in paced(queues):
         if isinstance(topic := topics.get(info.topic), Topic):
             group_id = topology.raft_group_of(topic.group_ids[0])
             if group_id not in by_group:

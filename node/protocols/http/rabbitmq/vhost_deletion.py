@@ -14,8 +14,7 @@ from node.api.admin.security import ENTRIES_MAX
 from node.api.context import DEFAULT_NAMESPACE
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.base.rpc.fan_out import for_each
-from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.http.exchange import JsonReply
 from node.protocols.http.rabbitmq.bindings import stored_bindings
@@ -94,8 +93,7 @@ async def _revoke_rights(call: ManagementCall) -> None:
     security = call.api.security
     prefixes = tuple(f"{kind}{call.namespace}/" for kind in ("", "mqtt-topic:", "redis-channel:"))
     entries = await call.all_pages(security.list_acls, security_pb2.ListAclsRequest(), "entries")
-    paced = PacedItems(entries, PAGE_SIZE_MAX)
-    own = [entry async for entry in paced if entry.topic.startswith(prefixes)]
+    own = [entry async for entry in paced(entries) if entry.topic.startswith(prefixes)]
     for some in slices(own, ENTRIES_MAX):
         await security.revoke_access(security_pb2.RevokeAccessRequest(entries=some), call.context)
 

@@ -11,6 +11,7 @@ from kafka.protocol.admin import acl as wire
 
 from node.api.admin.security import ENTRIES_MAX, AclRule, acl_entry
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
 from node.protocols.kafka.admin.acl_bindings import Binding, BindingFilter, binding_of, rule_of
 from node.protocols.kafka.errors import KafkaRefused
@@ -46,7 +47,7 @@ class AclRequests(KafkaModule):
             )
             resource = binding.resource_type, binding.resource_name, binding.pattern_type
             by_resource[resource].append(acl)
-            await call.pace()
+            await pause_if_due()
         resources = await call.rows(
             _Resource(resource_type=kind, resource_name=name, pattern_type=pattern, acls=acls)
             for (kind, name, pattern), acls in by_resource.items()
@@ -63,7 +64,7 @@ class AclRequests(KafkaModule):
                 by_principal[not rule.is_deny, rule.principal][number] = rule
             except KafkaRefused as why:
                 outcomes[number] = failure(call, why)
-            await call.pace()
+            await pause_if_due()
         # Denies come first, so that no right of the request is in force without its exceptions.
         for is_allow, principal in sorted(by_principal, key=lambda group: group[0]):
             rules = by_principal[is_allow, principal]
@@ -75,7 +76,7 @@ class AclRequests(KafkaModule):
                     )
                 except RequestRefused as why:
                     outcomes.update(dict.fromkeys(numbers, failure(call, why)))
-                await call.pace(len(numbers))
+                await pause_if_due()
         result = wire.CreateAclsResponse.AclCreationResult
         results = (result(**outcomes.get(n, SUCCESS)) for n in range(len(request.creations)))
         return wire.CreateAclsResponse(results=await call.rows(results))
@@ -113,7 +114,7 @@ class AclRequests(KafkaModule):
         for rule in await self._security.all_acls(operation, call.context):
             if (binding := binding_of(rule)) is not None:
                 bindings.setdefault(binding, []).append(rule)
-            await call.pace()
+            await pause_if_due()
         return bindings
 
 

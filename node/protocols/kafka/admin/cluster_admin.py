@@ -13,6 +13,7 @@ from kafka.protocol import admin as wire
 
 from node.api.topics.topology import Topic
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.authorized_operations import allowed_operations
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.names import kafka_name
@@ -78,7 +79,7 @@ class ClusterRequests(KafkaModule):
             ]
             if name is not None and partitions:
                 rows.append(_StoredTopic(name=name, partitions=partitions))
-            await call.pace(len(sizes))
+            await pause_if_due()
         directory = _Directory(
             log_dir=self._path,
             topics=rows,
@@ -110,9 +111,9 @@ class ClusterRequests(KafkaModule):
                 elif not code and index not in here[topic.name]:
                     code = KafkaCode.REPLICA_NOT_AVAILABLE
                 partitions.append(row(partition_index=index, error_code=call.fail(code)))
-                await call.pace()
+                await pause_if_due()
             rows.append(_MovedTopic(topic_name=topic.name, partitions=partitions))
-            await call.pace()
+            await pause_if_due()
         return wire.AlterReplicaLogDirsResponse(results=rows)
 
     def _partitions_here(self, topic: Topic | RequestRefused) -> set[int]:

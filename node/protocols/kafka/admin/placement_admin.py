@@ -17,6 +17,7 @@ from kafka.protocol import admin as wire
 from node.api.topics.topology import REPLICATION_FACTOR_MAX, PartitionMove, PartitionReplicas, Topic
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import (
@@ -56,7 +57,7 @@ class PlacementRequests(KafkaModule):
         for topic in request.topics:
             targets = ((one.partition_index, one.replicas) for one in topic.partitions)
             asked.setdefault(topic.name, {}).update(targets)
-            await call.pace()
+            await pause_if_due()
         try:
             await self._definitions.require_cluster_admin("ReassignReplicas", call.context)
             await self._topology.await_current(call.context)
@@ -137,7 +138,7 @@ class PlacementRequests(KafkaModule):
             if request.topics is not None and name not in asked:
                 continue
             wanted = set(asked.get(name, ()))
-            await call.pace(topic.partitions)
+            await pause_if_due()
             partitions = [
                 _MovingTopic.OngoingPartitionReassignment(
                     partition_index=index,

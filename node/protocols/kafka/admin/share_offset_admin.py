@@ -14,6 +14,7 @@ from uuid import UUID
 from node.api.topics.groups import Failure, GroupError, GroupRefused, PartitionName
 from node.api.topics.share_groups import ShareOffset
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.group_errors import FAILURES, error_fields
 from node.protocols.kafka.messages.shares import (
     AlterShareGroupOffsetsRequest,
@@ -49,7 +50,7 @@ class KafkaShareOffsets(KafkaModule):
     async def _describe(self, call: KafkaCall, request: Any) -> Any:
         groups = []
         for name, asked in {one.group_id: one.topics for one in request.groups}.items():
-            await call.pace(10)
+            await pause_if_due()
             try:
                 topics = await self._describe_one(call, name, asked)
                 groups.append(_Described(group_id=name, topics=topics))
@@ -147,7 +148,7 @@ class KafkaShareOffsets(KafkaModule):
     async def _topics(self, call: KafkaCall, names: Iterable[str]) -> dict[str, _NamedTopic]:
         topics = {}
         for name, found in (await find_topics(self._topology, call, names)).items():
-            await call.pace()
+            await pause_if_due()
             topic_id = _NO_ID if isinstance(found, RequestRefused) else topic_uuid(found.topic_id)
             try:
                 topics[name] = _NamedTopic(topic_name(name), topic_id)

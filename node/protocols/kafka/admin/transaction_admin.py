@@ -16,6 +16,7 @@ from kafka.protocol.admin import transactions as wire
 from kafka.protocol.producer.transaction import WriteTxnMarkersRequest, WriteTxnMarkersResponse
 
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.log_offsets import checked_name
 from node.protocols.kafka.names import kafka_name
@@ -149,12 +150,12 @@ class KafkaTransactionAdmin(KafkaModule):
         for name, numbers in asked.items():
             partitions = [await self._producers_entry(call, name, number) for number in numbers]
             topics.append(_ProducersTopic(name=name, partitions=partitions))
-            await call.pace()
+            await pause_if_due()
         return wire.DescribeProducersResponse(topics=topics)
 
     async def _producers_entry(self, call: KafkaCall, name: str, partition: int) -> Any:
         entry = _ProducersTopic.PartitionResponse
-        await call.pace()
+        await pause_if_due()
         try:
             producers = await self._producers_of(call, name, partition)
         except RequestRefused as refused:
@@ -194,14 +195,14 @@ class KafkaTransactionAdmin(KafkaModule):
                     for n in topic.partition_indexes
                 ]
                 topics.append(_MarkerTopic(name=topic.name, partitions=partitions))
-                await call.pace()
+                await pause_if_due()
             results.append(_MarkerResult(producer_id=marker.producer_id, topics=topics))
-            await call.pace()
+            await pause_if_due()
         return WriteTxnMarkersResponse(markers=results)
 
     async def _abort(self, call: KafkaCall, marker: Any, name: str, partition: int) -> KafkaCode:
         """Aborts the whole transaction, as aborting it in one partition would break atomicity."""
-        await call.pace()
+        await pause_if_due()
         if marker.transaction_result:  # a commit marker
             return call.fail(KafkaCode.INVALID_REQUEST)
         try:

@@ -11,6 +11,7 @@ from kafka.protocol import admin as wire
 
 from node.api.admin.security import DEFAULT_PRINCIPAL, SHA_256, SHA_512, SaltedPassword
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
 from node.protocols.kafka.routes import SUCCESS, KafkaCall, KafkaModule, KafkaRoute
 from node.protocols.kafka.topic_lookup import FAILURES, failure
@@ -68,18 +69,18 @@ class UserRequests(KafkaModule):
                     if mechanism in users[name]
                 ]
             results.append(_Described(user=name, **outcome, credential_infos=infos))
-            await call.pace()
+            await pause_if_due()
         return response(**SUCCESS, results=results)
 
     async def _alter_scram(self, call: KafkaCall, request: Any) -> Any:
         by_user = defaultdict[str, list[_Change]](list)
         for one in request.deletions:
             by_user[one.name].append((one.mechanism, None))
-            await call.pace()
+            await pause_if_due()
         for one in request.upsertions:
             credential = SaltedPassword(one.iterations, bytes(one.salt), bytes(one.salted_password))
             by_user[one.name].append((one.mechanism, credential))
-            await call.pace()
+            await pause_if_due()
         results = []
         for name, changes in by_user.items():
             await asyncio.sleep(0)
@@ -125,7 +126,7 @@ class UserRequests(KafkaModule):
             if values and all(_matches(one, name) for one in request.components):
                 entity = _DescribedQuota.EntityData(entity_type=_USER, entity_name=name)
                 entries.append(_DescribedQuota(entity=[entity], values=values))
-            await call.pace()
+            await pause_if_due()
         return wire.DescribeClientQuotasResponse(**SUCCESS, entries=entries)
 
     async def _alter_quotas(self, call: KafkaCall, request: Any) -> Any:

@@ -19,8 +19,6 @@ from node.v1 import wire_pb2 as wire
 ROW_BYTES = 50  # of a partition and its topic in a response, without records
 _RANGE_BYTES = 19  # of a range in a response
 _DELIVERY_COUNT_MAX = 2**15 - 1
-_BATCH_US = 40
-_BYTES_PER_US = 100
 
 _Range = tuple[
     int, int, int, int
@@ -89,7 +87,7 @@ def _encoded(deliveries: Sequence[wire.Delivery], ranges: list[_Range]) -> Steps
     for piece in _leased_parts(deliveries, ranges):
         for batch in encode_steps(piece):
             batches.append(batch)
-            yield _BATCH_US + len(batch) // _BYTES_PER_US
+            yield
     spans = [(first, last, delivery_count) for first, last, delivery_count, _ in ranges]
     return AcquiredRecords(b"".join(batches), spans)
 

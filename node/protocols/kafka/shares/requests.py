@@ -27,6 +27,7 @@ from node.api.topics.shares import (
     SentRecords,
 )
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import Steps
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, invalid_request
@@ -77,7 +78,6 @@ _DISPOSALS = dict(
     enumerate((Disposal.SKIP, Disposal.ACCEPT, Disposal.RELEASE, Disposal.REJECT, Disposal.RENEW))
 )
 _RANGES_PER_STEP = 1_000
-_RANGE_US = 2
 
 
 @dataclass(slots=True, eq=False)
@@ -179,7 +179,7 @@ class KafkaShares(KafkaModule):
         partitions = dict(await call.rows((key, _Partition()) for key in wanted))
         for key, batches in named_partitions(request):
             partitions.setdefault(key, _Partition()).batches += batches
-            await call.pace()
+            await pause_if_due()
         await self._find_sources(call, session, partitions)
         parse = partial(
             settlements_of,
@@ -196,7 +196,7 @@ class KafkaShares(KafkaModule):
                 partition.settling = await session.consumer.settle(source, settlements)
             except (KafkaRefused, RequestRefused) as failure:
                 partition.settle_failure = failure.with_traceback(None)
-            await call.pace()
+            await pause_if_due()
         return partitions
 
     async def _find_sources(
@@ -258,7 +258,7 @@ class KafkaShares(KafkaModule):
                 wait_s = min(wait_s, _REDIRECT_WAIT_S)
             else:
                 served[partition.source] = partition
-            await call.pace()
+            await pause_if_due()
 
         async def send(leased: Leased) -> SentRecords:
             records = 0
@@ -375,5 +375,5 @@ def settlements_of(
             settlements.append(OffsetSettlement(offset, end - 1, disposal))
             offset = end
             if len(settlements) % _RANGES_PER_STEP == 0:
-                yield _RANGES_PER_STEP * _RANGE_US
+                yield
     return settlements

@@ -12,7 +12,6 @@ from typing import Any
 
 from node.api.mirrors.log_sink import CopiedBatch
 from node.protocols.kafka.batches.batch_decoder import (
-    CHUNK_BYTES,
     FetchedBatchDecoder,
     stored_batch,
 )
@@ -34,9 +33,6 @@ _GAP_MAX = 1 << 22  # offsets in a stored batch without records
 _SMALL_BYTES = 2_048
 _BATCHES_PER_STEP = 128
 _Steps = Iterator[tuple[list[int], list[bytes]]]  # offset deltas and their records
-# The fixed work for a batch and for a record, expressed in bytes of input.
-_BATCH_COST = 500
-_RECORD_COST = 32
 
 
 class BatchConverter:
@@ -47,7 +43,7 @@ class BatchConverter:
     2. `_records` holds the decoded records of the unfinished batch, which begins at `_base`;
     3. `flush` moves that batch to `batches`.
 
-    Every generator yields the cost of its steps in bytes, so that the caller can pace the work.
+    The caller may pause wherever a generator yields.
     """
 
     def __init__(self, position: int) -> None:
@@ -69,7 +65,7 @@ class BatchConverter:
         self._small_first_ms = 0
         self._small_last_ms = 0
 
-    def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[int]:
+    def steps(self, data: bytes, aborted: Iterable[Any]) -> Iterator[object]:
         """Converts `data` except for the `aborted` transactions. Raises KafkaRefused at a bad
         batch, but keeps the earlier records."""
         # A stack of the aborted transactions that have not begun yet, with the earliest on top.
@@ -110,10 +106,10 @@ class BatchConverter:
             self._listed_end = end
             if number % _BATCHES_PER_STEP == 0:
                 yield from self._decode_small()
-                yield _BATCHES_PER_STEP * _BATCH_COST
+                yield None
         yield from self._decode_small()
 
-    def _decode_small(self) -> Iterator[int]:
+    def _decode_small(self) -> Iterator[object]:
         """Decodes the listed small batches, and adds their records."""
         if self._small:
             small, self._small = self._small, []
@@ -121,7 +117,7 @@ class BatchConverter:
             yield from self._add_all(steps, base_offset=0, codec=0, time_ms=self._small_last_ms)
         self._end = max(self._end, self._listed_end)
 
-    def flush(self) -> Iterator[int]:
+    def flush(self) -> Iterator[object]:
         """Completes the batches for all that has been read."""
         if self._records:
             if self._codec:  # The first record carries the codec in which consumers get the batch.
@@ -134,32 +130,33 @@ class BatchConverter:
             self._offsets = []
             self._records = []
             self._size = 0
-            yield len(serialized)
+            yield None
         while self._base < self._end:  # The remaining offsets become batches without records.
             self._emit(CopiedBatch(self._base, min(self._end, self._base + _GAP_MAX)))
-            yield _BATCH_COST
+            yield None
 
     def _emit(self, batch: CopiedBatch) -> None:
         self.batches.append((self._epoch, batch))
         self._base = batch.next_offset
 
-    def _add_all(self, steps: _Steps, base_offset: int, codec: int, time_ms: int) -> Iterator[int]:
+    def _add_all(
+        self, steps: _Steps, base_offset: int, codec: int, time_ms: int
+    ) -> Iterator[object]:
         """Adds decoded records, and begins a new batch if the codec, time or size requires it."""
         if self._records and (codec != self._codec or time_ms > self._first_ms + _MERGED_MS):
             yield from self.flush()
         self._codec = codec
         for deltas, records in steps:
-            size = sum(map(len, records))
+            yield None
             if not records:  # The step has only decompressed.
-                yield CHUNK_BYTES // 4
                 continue
-            yield 4 * _BATCH_COST + _RECORD_COST * len(records) + size
+            size = sum(map(len, records))
             if self._records and self._size + size > _MERGED_BYTES:
                 yield from self.flush()
             yield from self._add([base_offset + delta for delta in deltas], records, time_ms)
             self._size += size
 
-    def _add(self, offsets: list[int], records: list[bytes], time_ms: int) -> Iterator[int]:
+    def _add(self, offsets: list[int], records: list[bytes], time_ms: int) -> Iterator[object]:
         """Adds records, and begins a new batch whenever one would span too many offsets."""
         at = bisect_left(offsets, self._end)  # A fetch may begin within a batch.
         while at < len(offsets):

@@ -25,7 +25,7 @@ from node.api.mirrors.sources import MirrorRun, Progress, SourceError, problem_o
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.fetch import READ_COMMITTED
@@ -40,8 +40,6 @@ _POLL_S_MIN = 0.25
 _IDLE_FACTOR = 4  # A large source is polled less often, so that polling takes a fifth of the time.
 _DELETION_GRACE_S = 2.0  # A broker that has just started may not know a topic yet.
 _NOTES_MAX = 100
-_PARTITION_US = 5
-_OPENED_US = 200
 PARTITIONS_MAX = 250  # of one fetcher, so that its messages are encoded and decoded quickly
 _BYTES_MAX = 4 << 20
 _PARTITION_BYTES_MAX = 1 << 20
@@ -52,7 +50,6 @@ _RETRY_MS = 200
 _BUSY_MS = 10
 _LAST_VERSION_BY_NAME = 12  # of Fetch
 _FIRST_VERSION_BY_ID = 13
-_FETCHED_US = 15
 _Topic = FetchRequest.FetchTopic
 
 
@@ -78,7 +75,6 @@ class Fetcher:
         self._suspect_leaders = suspect_leaders
         self._copies: dict[PartitionCopy, None] = {}  # Those that were served last come last.
         self._changed = asyncio.Event()
-        self._pace = WorkPace()
 
     def assign(self, copies: Sequence[PartitionCopy]) -> None:
         if self._copies.keys() != set(copies):
@@ -131,8 +127,8 @@ class Fetcher:
                     self._copies[copy] = self._copies.pop(copy)  # to the end, for fairness
                     await self._run.spend(len(fetched.records))
                 if copy in self._copies:  # It may have been reassigned during any wait.
-                    await copy.receive(fetched, position, asked_ms, self._brokers, self._pace)
-                await self._pace.spend(_FETCHED_US)
+                    await copy.receive(fetched, position, asked_ms, self._brokers)
+                await pause_if_due()
 
     def _request(self, ready: list[PartitionCopy]) -> Any:
         wait_ms = _IDLE_MS if len(ready) == len(self._copies) else _RETRY_MS
@@ -206,7 +202,6 @@ class KafkaCopier:
         self._fetchers: dict[tuple[Address, int], tuple[Fetcher, asyncio.Task[None]]] = {}
         self._missing_since: dict[str, float] = {}  # by the name of a seemingly deleted topic
         self._is_outdated = asyncio.Event()  # A fetcher sets it to bring the next poll forward.
-        self._pace = WorkPace()
         self._queued = QueuedBytes()
         self._replaces_truncated = False  # An operator wants truncated topics copied anew.
 
@@ -249,7 +244,7 @@ class KafkaCopier:
         for topic in listed:
             if (copied := topic.copied()) is not None:
                 wanted[topic.topic_id] = copied
-            await self._pace.spend(_OPENED_US // 10)
+            await pause_if_due()
         await self.sink.put_topics(wanted, deleted)
         await self._assign(listed)
         notices = {topic.name: "; ".join(topic.omissions) for topic in listed if topic.omissions}
@@ -317,13 +312,13 @@ class KafkaCopier:
                     self._store_tasks[copy] = self._tasks.start(
                         copy.store(), name=copy.progress.subject
                     )
-                    await self._pace.spend(_OPENED_US)
+                    await pause_if_due()
                 copies[topic.topic_id, index] = copy
                 if (address := self._brokers.addresses.get(node_id)) is None:
                     copy.fail("it has no leader at the source")
                 else:
                     by_leader[address].append(copy)
-                await self._pace.spend(_PARTITION_US)
+                await pause_if_due()
         self.copies = copies
         for copy in self._store_tasks.keys() - set(copies.values()):
             self._store_tasks.pop(copy).cancel()
@@ -370,7 +365,7 @@ class KafkaCopier:
 
         async def commit(copy: PartitionCopy) -> None:
             of_topic = readers[copy.topic.topic_id]
-            await self._pace.spend(_PARTITION_US * (1 + len(of_topic)))
+            await pause_if_due()
             offsets = {
                 key: group.offset_in(copy.topic.name, copy.index, ends[copy]) if group else None
                 for key, group in of_topic.items()

@@ -25,7 +25,7 @@ from node.api.mirrors.sources import MirrorRun
 from node.api.names import escape, unescape
 from node.api.topics.group_configs import DEAD_LETTER_CONFIG
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.kafka.admin.config_types import ConfigSource
 from node.protocols.kafka.admin.group_configs import GROUP_CONFIGS, checked_config, edit_configs
@@ -35,7 +35,6 @@ from node.protocols.sources.kafka.connection import Brokers, code_name
 from node.protocols.sources.kafka.groups import SourceGroup, read_groups
 from node.v1.group_configs_pb2 import GroupConfigs
 
-_GROUPS_PER_TURN = 50
 _RESET_CONFIG = "share.auto.offset.reset"
 CONFIGS_S = 30.0  # how long configs are cached
 _GROUP_RESOURCE = 32  # Kafka's resource type in DescribeConfigs
@@ -175,10 +174,10 @@ class GroupSurvey:
         # A group that cannot be read at the moment keeps its configs.
         await self._configs.read(copied_earlier | copied_now, configs_s)
         configs = self._configs.by_name
-        async for name in PacedItems(sorted(configs), _GROUPS_PER_TURN):
+        async for name in paced(sorted(configs)):
             self._add_configs(survey, name, configs[name])
         _report_unreadable_configs(survey, configs)
-        async for group in PacedItems(to_copy, _GROUPS_PER_TURN):
+        async for group in paced(to_copy):
             self._prepare_offsets(group, configs.get(group.name))
         for group in groups:
             if group.omission:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,7 +18,8 @@ from node.api.mirrors.log_sink import Command, PartitionSink
 from node.api.mirrors.sources import MirrorRun, Progress, SourceError
 from node.base.background.timing import RETRY_S, backoff_s
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import in_turns
+from node.base.work.steps import Steps
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.log_offsets import EARLIEST, LATEST
 from node.protocols.sources.kafka.batches import BatchConverter
@@ -34,7 +35,6 @@ _WRITE_BYTES = 2 << 20
 _RETRY_S_MAX = 2.0
 _UNSTORABLE_RETRY_S = 30.0
 _SAMPLES_MAX = 200
-_BYTES_PER_US = 100
 
 
 @dataclass(slots=True)
@@ -240,9 +240,7 @@ class PartitionCopy:
 
     # --- fetched data ----------------------------------------------------------------------------
 
-    async def receive(
-        self, fetched: Any, position: int, asked_ms: int, brokers: Brokers, pace: WorkPace
-    ) -> None:
+    async def receive(self, fetched: Any, position: int, asked_ms: int, brokers: Brokers) -> None:
         """Takes this partition's part of the answer to a fetch from `position`."""
         try:
             if self.position != position:
@@ -261,7 +259,7 @@ class PartitionCopy:
                 has_open_transaction = stable_offset < fetched.high_watermark
                 self.awaits_transaction = has_open_transaction and position >= stable_offset
                 self._sample(fetched.high_watermark, asked_ms)
-                await self._accept(fetched, position, pace)
+                await self._accept(fetched, position)
         except SourceError as error:
             self.fail(str(error))
 
@@ -272,12 +270,11 @@ class PartitionCopy:
             self.progress.problem = ""
         self._update_progress()
 
-    async def _accept(self, fetched: Any, position: int, pace: WorkPace) -> None:
+    async def _accept(self, fetched: Any, position: int) -> None:
         """Queues the writes for the fetched records, for a new epoch and for deleted records."""
         writes: list[_Write] = []
         if fetched.records:
-            for cost_us in self._convert(fetched, position, writes):
-                await pace.spend(cost_us)
+            await in_turns(self._convert(fetched, position, writes))
         if self.position != position:  # `store` has started over meanwhile.
             return
         for write in writes:
@@ -291,17 +288,17 @@ class PartitionCopy:
             self._first_offset = fetched.log_start_offset
             self._queue(_Write([self.sink.trim(self._first_offset)], self.position))
 
-    def _convert(self, fetched: Any, position: int, writes: list[_Write]) -> Iterator[int]:
-        """Adds writes up to the first record that cannot be stored. Yields the cost of each
-        step."""
+    def _convert(self, fetched: Any, position: int, writes: list[_Write]) -> Steps[None]:
+        """Adds writes up to the first record that cannot be stored."""
         converter = BatchConverter(position)
         why = ""
         try:
-            for size in converter.steps(fetched.records, fetched.aborted_transactions or ()):
-                yield size // _BYTES_PER_US
+            for _ in converter.steps(fetched.records, fetched.aborted_transactions or ()):
+                yield
         except KafkaRefused as refused:
             why = str(refused)
-        yield from (size // _BYTES_PER_US for size in converter.flush())
+        for _ in converter.flush():
+            yield
         try:
             for epoch, batch in converter.batches:
                 command = yield from self.sink.append(batch)

@@ -17,7 +17,7 @@ from node.api.mirrors.log_sink import PARTITIONS_PER_TOPIC_MAX, CopiedTopic
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.api.topics.topology import BYTES_LIMIT
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import WorkPace
+from node.base.work.pace import pause_if_due
 from node.base.work.steps import slices
 from node.protocols.kafka.admin.config_types import DEFAULTS, POLICY, ConfigSource
 from node.protocols.kafka.admin.topic_configs import (
@@ -33,7 +33,6 @@ from node.protocols.sources.kafka.connection import Brokers, code_name
 _TOPIC_RESOURCE = 2  # Kafka's resource type in DescribeConfigs
 _TOPICS_PER_REQUEST = 10
 _CONFIGS_AGE_S_MAX = 30.0
-_TOPIC_US = 20  # the estimated cost of one listed topic
 _OFFSETS_TOPIC = "__consumer_offsets"
 _MESSAGE_BYTES = "max.message.bytes"
 # These are also copied if the source has changed the default for all of its topics.
@@ -88,7 +87,6 @@ class SourceTopics:
         self.has_all_coordinators = True
         self._run = run
         self._brokers = brokers
-        self._pace = WorkPace()
         namespace = run.config.target_namespace or DEFAULT_NAMESPACE
         self.prefix = "" if namespace == DEFAULT_NAMESPACE else f"{namespace}/"
 
@@ -109,7 +107,7 @@ class SourceTopics:
                 )
             if not listed.is_internal and self._run.selection.has_name(listed.name):
                 selected[listed.name] = self._updated(listed)
-            await self._pace.spend(_TOPIC_US + len(listed.partitions))
+            await pause_if_due()
         self.by_name = selected
 
     async def describe(self, max_age_s: float = _CONFIGS_AGE_S_MAX) -> None:

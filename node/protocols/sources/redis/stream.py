@@ -30,7 +30,7 @@ from node.api.mirrors.stream_sink import (
 from node.api.redis_streams.entries import ID_MAX, pack_id, unpack_id
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BYTES_LIMIT
-from node.base.work.runners import PacedWork
+from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.protocols.redis.entry_ids import format_id, parse_id
 from node.protocols.redis.entry_options import stored_record
@@ -68,7 +68,7 @@ class RedisMirror(NamedTuple):
     run: MirrorRun
     link: Link
     sink: StreamSink
-    work: PacedWork
+    work: WorkBudget
 
 
 class _Diverged(Exception):
@@ -293,7 +293,7 @@ class StreamCopier:
         room = _PAGE_BYTES
         for entry in entries:
             record = yield from stored_record(entry.fields, self._bytes_max)
-            yield 5 + len(entry.fields)  # the estimated cost in microseconds
+            yield
             if records and len(record) > min(room, self._bytes_max):
                 break
             if len(record) > self._bytes_max:

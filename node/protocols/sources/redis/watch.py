@@ -19,7 +19,7 @@ from cluster.tasks import TaskGroup
 from node.api.mirrors.sources import Progress
 from node.base.background.timing import wait_at_most
 from node.base.rpc.errors import RequestRefused
-from node.base.work.runners import PacedItems
+from node.base.work.pace import paced
 from node.base.work.steps import slices
 from node.protocols.redis.entry_ids import format_id
 from node.protocols.sources.redis import replies
@@ -114,7 +114,7 @@ class SourceWatch:
         await self._link.change_mark()
         whole.problem = ""
         await sink.forget_problems()
-        async for key in PacedItems(sink.copied_keys(), 100):
+        async for key in paced(sink.copied_keys()):
             self._streams[key] = StreamCopier(self._mirror, key, sink.is_listed)
         try:
             async with TaskGroup("redis") as tasks:
@@ -156,7 +156,7 @@ class SourceWatch:
             began_ms = self._now_ms()
             await self._link.change_mark()
             if began >= self._changed_at + QUIET_S:
-                async for stream in PacedItems(list(self._streams.values()), 1_000):
+                async for stream in paced(list(self._streams.values())):
                     stream.recheck_pending()
             await self._sweep()
             await self._note_swept(began_ms)

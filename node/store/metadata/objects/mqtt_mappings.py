@@ -31,7 +31,6 @@ from node.store.metadata.objects.model import MQTT_INBOUND_KIND, MQTT_OUTBOUND_K
 from node.store.metadata.topics.model import Topic, namespace_of
 from node.v1.mqtt_topics_pb2 import MappedFilter, StoredMappings
 
-_MATCH_US = 3  # the estimated time to test one filter
 _SWAP = str.maketrans("/.", "./")
 
 
@@ -137,13 +136,13 @@ class MappingDirectory:
 
     def outbox(self, namespace: str, exchange: str, keys: Iterable[str]) -> Steps[Topic | None]:
         """Returns the topic that takes a message from an exchange to MQTT, if one of its routing
-        `keys` is mapped. It yields the microseconds spent, so that the caller can pause."""
+        `keys` is mapped."""
         self._update()
         if (target := self._outbound_by_exchange.get((namespace, exchange))) is not None:
             for key in keys:
                 if target.outgoing(key):
                     return self._catalog.topic_by_id(target.row.topic_id)
-                yield _MATCH_US * len(target.filters)
+                yield
         return None
 
     def _update(self) -> None:

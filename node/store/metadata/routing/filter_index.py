@@ -20,7 +20,7 @@ The same pages index the sessions of each owner, in a space without a namespace.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from enum import Enum
 from hashlib import sha256
 from itertools import filterfalse, islice
@@ -52,7 +52,6 @@ _NO_COUNTS = (0, 0, 0, 0)
 _CACHE_ENTRY_BYTES = 150
 _SUBSCRIBERS_PER_SCAN = 256
 _PAGES_PER_COMMAND = 2_000
-_LOOKUP_US = 5
 _LOOKUPS_PER_STEP = 64
 
 
@@ -111,9 +110,11 @@ class FilterIndex:
         sessions = self.subscribers("", FilterKind.OWNER, _digest(owner))
         return (session.queue_key for session in sessions)
 
-    def find(self, namespace: str, kind: FilterKind, name: str, found: list[str]) -> Iterator[int]:
-        """Adds the filters that match a topic name to `found`. A long search yields the
-        microseconds spent, so that the caller can pause. The catalog may change during a pause."""
+    def find(
+        self, namespace: str, kind: FilterKind, name: str, found: list[str]
+    ) -> Generator[None, None, None]:
+        """Adds the filters that match a topic name to `found`. A long search yields, so that the
+        caller can pause. The catalog may change during a pause."""
         root = b"f" + namespace.encode() + kind.value
         if not self._counts(root)[_ALL]:
             return
@@ -137,7 +138,7 @@ class FilterIndex:
                     found.append(path[start:].decode())
             lookups += len(levels) - first + 1
             if lookups >= _LOOKUPS_PER_STEP:
-                yield lookups * _LOOKUP_US
+                yield
                 lookups = 0
 
     def subscribers(self, namespace: str, kind: FilterKind, filter_: str) -> Iterator[Subscriber]:

@@ -164,5 +164,4 @@ def test_a_long_text_is_searched_in_steps(at):
         key[at:at] = b"bc"
     passes, long = record_filter('key.contains("x") || key.contains("bc")'), record(bytes(key))
     assert completed(passes.steps(long)) is passes(long) is (at is not None)
-    assert len(steps := list(passes.steps(long))) > 4
-    assert max(steps) < 2_000
+    assert len(list(passes.steps(long))) > 4

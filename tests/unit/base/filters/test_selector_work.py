@@ -1,4 +1,4 @@
-"""Checks the algorithms that selectors use for long texts, and that they count their work."""
+"""Checks the algorithms that selectors use for long texts."""
 
 import re
 from random import Random
@@ -9,7 +9,7 @@ import pytest
 from node.base.filters import selector
 from node.base.filters.java_values import UntypedText
 from node.base.filters.jms_fields import HALVES_MAX, JMS_PROTOCOL, _details_in, read_fields
-from node.base.filters.selector import SelectorError, Values, admit_selector, compile_selector
+from node.base.filters.selector import SelectorError, admit_selector, compile_selector
 from node.base.filters.selector.like import LikePattern
 from node.base.filters.selector.operations import TEXT_CHARACTERS_MAX, compare
 from quorumq.v1.records_pb2 import Record
@@ -46,16 +46,6 @@ def test_texts_beyond_the_limit_are_still_compared_for_equality():
     text = "a" * TEXT_CHARACTERS_MAX
     values = {"a": text + "a", "b": UntypedText(text + "a"), "c": text + "c"}
     assert compile_selector("a = b AND a <> c AND b = a AND c <> b").matches(values.get)
-
-
-@pytest.mark.parametrize("text", ["a LIKE '%a_b%'", "a LIKE '%ab%'", "a < b", "a <> b"])
-def test_the_counted_work_follows_the_texts_and_what_is_evaluated(text):
-    def spent_us(condition, length):
-        compile_selector(condition).selects(values := Values(lambda _: "a" * length))
-        return values.spent_us
-
-    many = " OR ".join([text] * 50)
-    assert spent_us(many, 16_000) > 4 * max(spent_us(many, 10), spent_us(f"TRUE OR {many}", 16_000))
 
 
 def test_large_selectors_are_refused_while_too_many_are_in_use(monkeypatch):

@@ -1,10 +1,11 @@
 """Checks that the assignors are complete, balanced and sticky, and that they pause."""
 
+import sys
 from random import Random
 
 import pytest
 
-from node.base.work.steps import STEP_US, completed
+from node.base.work.steps import completed
 from node.delivery.kafka_groups.assignors import (
     ASSIGNORS,
     Subscriber,
@@ -77,6 +78,16 @@ def test_ranges_keep_equal_partitions_of_two_topics_together():
 def test_a_group_at_the_limits_is_assigned_in_short_steps(name):
     random, counts = Random(3), {f"t{number}": 20 for number in range(1_000)}
     members = {f"m{number}": random.sample(sorted(counts), 80) for number in range(1_000)}
-    costs = list(ASSIGNORS[name](subscribers(members), shapes_of(counts)))
-    assert len(costs) > 20
-    assert max(costs) < 3 * STEP_US
+    steps = ASSIGNORS[name](subscribers(members), shapes_of(counts))
+    calls = [0]  # by step
+
+    def count_call(*_):
+        calls[-1] += 1
+
+    sys.setprofile(count_call)
+    try:
+        calls.extend(0 for _ in steps)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) > 20
+    assert max(calls) < 5_000
