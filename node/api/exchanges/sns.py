@@ -6,7 +6,6 @@ its caller has seen, and returns False if another change came first.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -19,6 +18,7 @@ from node.api.context import RequestContext
 from node.api.exchanges.topology_listing import may_see, may_see_binding
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import bad_request
+from node.base.work.pace import paced
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.sns import model
 from node.messaging.routing.sns.forms import DEDUPLICATION_PERIOD_MS, arn_prefix, group_dedup_id
@@ -56,8 +56,6 @@ __all__ = [
 
 T = TypeVar("T")
 R = TypeVar("R")
-
-_ROWS_PER_TURN = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,11 +248,9 @@ def _rows_of(subscription: SnsSubscription | None) -> list[StoredBinding]:
 async def _first(convert: Callable[[T], R | None], items: Iterable[T], count: int) -> list[R]:
     """Returns the first results that are not None."""
     found: list[R] = []
-    for number, item in enumerate(items, 1):
+    async for item in paced(items):
         if (result := convert(item)) is not None:
             found.append(result)
             if len(found) == count:
                 break
-        if not number % _ROWS_PER_TURN:
-            await asyncio.sleep(0)
     return found

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from itertools import islice
 
@@ -13,6 +12,7 @@ from node.api.auth.permissions import Action, Permission
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.base.rpc import paging
 from node.base.rpc.errors import bad_request, check_within
+from node.base.work.pace import pause_if_due
 from node.messaging.routing.arguments import arguments_of
 from node.messaging.routing.hashing import HASH_PROPERTIES
 from node.messaging.routing.router import resource_of
@@ -40,8 +40,6 @@ from quorumq.v1 import routing_pb2 as pb
 # One call examines at most this many bindings, so a page may be short although more follow.
 _EXAMINED_MAX = 10_000
 _PAGE_SNS_BYTES_MAX = 1 << 20
-
-_ARGUMENTS_PER_TURN = 5_000
 
 
 def checked_text(field: str, text: str) -> str:
@@ -127,15 +125,11 @@ async def with_arguments(
 ) -> list[StoredBinding]:
     """Returns the complete rows of a request's bindings."""
     rows = []
-    count = 0
     for row, binding in zip(stored_bindings(request, context), request.bindings, strict=True):
         rows.append(with_stored_arguments(row, binding.arguments))
-        count += len(binding.arguments)
         if rows[-1].sns_attributes and isinstance(request, pb.BindRequest):
             check_attributes(rows[-1])
-        if count > _ARGUMENTS_PER_TURN or rows[-1].sns_attributes:
-            count = 0
-            await asyncio.sleep(0)
+        await pause_if_due()
     return rows
 
 

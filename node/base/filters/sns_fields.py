@@ -9,12 +9,12 @@ from typing import Any
 
 import orjson
 
-from node.base.work.steps import STEP_US, Steps, pass_over, slices
+from node.base.work.steps import Steps, pass_over, slices
 
 # This is SNS's limit for a message. Other protocols can publish more, but parsing cannot pause.
 DOCUMENT_BYTES_MAX = 256 << 10
 _ROUNDED_MAX = 1e9
-_KEY_CHARS_PER_US = 1_000
+_ITEMS_PER_STEP = 1_000
 
 
 class Values:
@@ -88,7 +88,7 @@ class FilteredMessage:
             for name, (data_type, value) in self._attributes.items():
                 if (parsed := (yield from _attribute_value(data_type, value))) != []:
                     document[name] = parsed
-                yield 1
+                yield
             self._attribute_fields = yield from _field_of([document])
         return self._attribute_fields
 
@@ -138,9 +138,9 @@ def _field_of(items: list[Any]) -> Steps[Field]:
     members: dict[str, list[Any]] = {}
     arrays = [items]
     while arrays:
-        for some in slices(arrays.pop(), STEP_US):
+        for some in slices(arrays.pop(), _ITEMS_PER_STEP):
             values.add_scalars(some)
-            yield len(some)
+            yield
             for item in some:
                 if type(item) is list and item:
                     arrays.append(item)
@@ -150,12 +150,7 @@ def _field_of(items: list[Any]) -> Steps[Field]:
 
 
 def _add_members(members: dict[str, list[Any]], document: dict[str, Any]) -> Steps[None]:
-    spent_us = 0
     for key, value in document.items():
         word, dot, rest = key.partition(".")
         members.setdefault(word, []).append({rest: value} if dot else value)
-        spent_us += 1 + len(key) // _KEY_CHARS_PER_US
-        if spent_us >= STEP_US:
-            yield spent_us
-            spent_us = 0
-    yield spent_us
+        yield

@@ -12,13 +12,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from operator import length_hint
 from typing import Any, TypeVar
 
 import orjson
 
 from node.base.filters.sns_fields import Values, rounded
-from node.base.work.steps import STEP_US, Steps
+from node.base.work.steps import Steps
 
 T = TypeVar("T")
 
@@ -28,8 +27,7 @@ OPERATOR_NAMES = (*_STRING_OPERATORS, "anything-but", "cidr", "exists", "numeric
 _COMPARISONS = ("<", "<=", "=", ">", ">=")
 _WILDCARDS_MAX = 3
 _ADDRESS_CHARS_MAX = 45
-_ADDRESS_US = 10
-_CHARS_PER_US = 100
+_TESTS_PER_STEP = 100
 _WILDCARD_PART = re.compile(r"(?P<text>(?:[^*\\]+|\\[*\\])*+)(?P<end>\*+|\\|)")
 
 
@@ -61,7 +59,7 @@ class _Exact(Operator):
     wanted: Values
 
     def accepts(self, values: Values) -> Steps[bool]:
-        yield 1 + len(self.wanted) // 10
+        yield
         return not (
             values.strings.keys().isdisjoint(self.wanted.strings.keys())
             and values.numbers.keys().isdisjoint(self.wanted.numbers.keys())
@@ -74,7 +72,7 @@ class _AnythingBut(Operator):
     excluded: Values
 
     def accepts(self, values: Values) -> Steps[bool]:
-        yield 1 + len(values) // 10
+        yield
         return not (
             values.strings.keys() <= self.excluded.strings.keys()
             and values.numbers.keys() <= self.excluded.numbers.keys()
@@ -93,7 +91,7 @@ class _Exists(Operator):
     is_wanted: bool
 
     def accepts(self, values: Values) -> Steps[bool]:
-        yield 1
+        yield
         if not self.is_wanted:
             return not values
         return len(values) > ("" in values.strings) + (None in values.literals)
@@ -107,17 +105,16 @@ class _Range(Operator):
     high: float
 
     def accepts(self, values: Values) -> Steps[bool]:
-        return _any(lambda number: self.low <= number <= self.high, values.numbers, item_us=1)
+        return _any(lambda number: self.low <= number <= self.high, values.numbers)
 
 
 @dataclass(frozen=True, slots=True)
 class _StringTest(Operator):
     test: Callable[[str], bool]
-    item_us: int = 1
     stars: int = 0
 
     def accepts(self, values: Values) -> Steps[bool]:
-        return _any(self.test, values.strings, self.item_us)
+        return _any(self.test, values.strings)
 
     @property
     def wildcards(self) -> int:
@@ -132,7 +129,7 @@ class _Negated(Operator):
         if values.numbers or values.literals:
             return True
         test = self.excluded.test
-        return (yield from _any(lambda text: not test(text), values.strings, item_us=1))
+        return (yield from _any(lambda text: not test(text), values.strings))
 
     @property
     def wildcards(self) -> int:
@@ -153,12 +150,11 @@ def parse_operators(array: list[Any]) -> tuple[Operator, ...]:
     return (_Exact(_scalars(plain)), *operators) if plain else tuple(operators)
 
 
-def _any(test: Callable[[T], bool], items: Iterable[T], item_us: int) -> Steps[bool]:
+def _any(test: Callable[[T], bool], items: Iterable[T]) -> Steps[bool]:
     rest = iter(items)
-    while some := list(islice(rest, STEP_US // item_us)):
+    while some := list(islice(rest, _TESTS_PER_STEP)):
         is_found = any(map(test, some))
-        chars = sum(map(length_hint, some))  # A number has none.
-        yield len(some) * item_us + chars // _CHARS_PER_US
+        yield
         if is_found:
             return True
     return False
@@ -274,7 +270,7 @@ def _cidr(block: Any) -> _StringTest:
         except ValueError:
             return False
 
-    return _StringTest(contains, _ADDRESS_US)
+    return _StringTest(contains)
 
 
 def _numeric(terms: Any) -> _Range:

@@ -100,7 +100,7 @@ class FilterPolicy:
             return True
         is_on_body = self.scope is PolicyScope.BODY
         fields = yield from (message.body_fields() if is_on_body else message.attribute_fields())
-        yield 1
+        yield
         if not fields.has_members:
             return False
         for conditions in self._alternatives:

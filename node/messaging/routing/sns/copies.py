@@ -13,7 +13,6 @@ from typing import Any
 
 from node.base.records.headers import sns_topic_field
 from node.base.rpc.errors import RequestRefused
-from node.base.work.budget import BYTES_PER_US
 from node.base.work.steps import Steps
 from node.log.produce.publications import PublishOptions
 from node.messaging.routing.copies import CopySender, CopySequence, Failures, RoutedMessage
@@ -21,8 +20,6 @@ from node.messaging.routing.refusals import RefusedByAll, asks_for_nack, is_by_q
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.sns.forms import CopyForm, Notification, SnsOptions
 from node.store.metadata.routing.model import StoredExchange
-
-_FORM_US = 40
 
 # Each copy comes with the index of its message.
 _Copies = list[tuple[int, RoutedMessage]]
@@ -95,7 +92,7 @@ class SnsCopySender(CopySender):
             )
             self._refused_copies.add(binding.queue_key, binding.queue_key, missing)
             self.count_undelivered(topic, binding.destination)
-            yield _FORM_US
+            yield
         notification = Notification(message.data, self._options)
         copies: _Copies = []
         parts = list(_parts_of(route).items())
@@ -106,7 +103,7 @@ class SnsCopySender(CopySender):
                 copies.append((index, RoutedMessage(part, *copy)))
             else:
                 parts += self._refuse_size(index, form, part, lose)
-            yield _FORM_US + 4 * len(message.data) // BYTES_PER_US
+            yield
         return copies
 
     def _refuse_size(
@@ -135,7 +132,7 @@ class _Submission:
         messages: Sequence[RoutedMessage],
         failures: Failures,
         done: Callable[[Failures], None],
-        sending: Callable[..., Iterator[int]],
+        sending: Callable[..., Steps[None]],
     ) -> None:
         self._sender = sender
         self._sequence = sequence
@@ -147,7 +144,7 @@ class _Submission:
         # By the `id` of a copy and the storage id of a queue, or None for all its queues.
         self._refusals: dict[int, dict[str | None, RequestRefused]] = {}
 
-    def begin(self) -> Iterator[int]:
+    def begin(self) -> Steps[None]:
         pending = []
         for index, message in enumerate(self._messages):
             if (failure := self._failures[index]) is None:
@@ -156,7 +153,7 @@ class _Submission:
                 self._report(index, None, failure)
         return self._round(pending)
 
-    def _round(self, messages: _Copies) -> Iterator[int]:
+    def _round(self, messages: _Copies) -> Steps[None]:
         self._copies = []
         self._refusals = {}
         for index, message in messages:
