@@ -50,6 +50,7 @@ async def assert_delivers(sns):
     assert await sns.bodies("dead") == ["red", "blue"]
 
 
+@pytest.mark.longer
 @with_sns
 async def test_topics_and_subscriptions_survive_a_restart(sns):
     await set_up(sns)
@@ -118,6 +119,7 @@ async def test_an_export_recreates_them(operator):
     await assert_delivers(sns)
 
 
+@pytest.mark.longer
 @secured
 async def test_a_subscription_needs_the_rights_of_a_binding(setup):
     admin = Sns(Sqs(setup.cluster, 1, root))

@@ -95,6 +95,7 @@ async def test_a_batch_has_a_result_for_each_entry_and_texts_for_each_protocol(s
     assert await sns.bodies("q") == ["s", "d", "plain"]
 
 
+@pytest.mark.longer
 @with_sns
 async def test_filters_apply_to_every_publisher_and_can_change(sns):
     await sns.create("t")
@@ -134,6 +135,7 @@ async def test_an_ordinary_binding_and_a_binary_body_work_beside_subscriptions(s
     assert binary["MessageAttributes"]["quorumq-body-encoding"]["Value"] == "base64"
 
 
+@pytest.mark.longer
 @with_sns
 async def test_the_delay_of_a_queue_applies(sns):
     await sns.create("t")
@@ -147,6 +149,7 @@ async def test_the_delay_of_a_queue_applies(sns):
     assert await sns.bodies("later") == ["a", "b"]
 
 
+@pytest.mark.longer
 @with_sns
 async def test_a_fifo_topic_drops_duplicates_for_five_minutes(sns):
     await sns.create("t.fifo", **FIFO_TOPIC)
@@ -186,6 +189,7 @@ async def test_deduplication_is_per_group_if_both_the_topic_and_the_queue_ask_fo
     assert await sns.bodies("group.fifo") == ["a", "a"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 @simulated(until_s=600)
 async def test_fifo_order_and_deduplication_survive_a_failover(cluster, *, seed):
@@ -211,6 +215,7 @@ async def test_fifo_order_and_deduplication_survive_a_failover(cluster, *, seed)
         assert await sns.bodies(queue) == list("01234567")
 
 
+@pytest.mark.longer
 @with_sns
 async def test_a_subscription_outlives_its_queue_and_redrives_or_counts_its_messages(sns):
     await sns.create("t")
@@ -229,6 +234,7 @@ async def test_a_subscription_outlives_its_queue_and_redrives_or_counts_its_mess
     assert await undelivered(sns) == [(1, ["lost"])]
 
 
+@pytest.mark.longer
 @with_sns
 async def test_a_message_that_is_too_large_for_a_queue_is_redriven_or_counted(sns):
     small = {"MaximumMessageSize": 1024}
@@ -244,6 +250,7 @@ async def test_a_message_that_is_too_large_for_a_queue_is_redriven_or_counted(sn
     assert await undelivered(sns) == [(1, ["lost"])]
 
 
+@pytest.mark.longer
 @with_sns
 async def test_a_full_queue_redrives_or_throttles(sns):
     await sns.create("t")

@@ -79,6 +79,7 @@ async def test_attributes_read_back_as_they_were_set(sns):
     assert [row.queue for row in await bindings(sns)] == ["q"]
 
 
+@pytest.mark.longer
 @simulated(until_s=600)
 async def test_concurrent_changes_through_several_nodes_all_count(cluster):
     clients = [Sns(Sqs(cluster, node_id)) for node_id in (1, 2, 3)]
