@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import urlencode
 
 import aiohttp
 
@@ -14,6 +15,7 @@ from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record
 
 _BODY_BYTES = (4 << 20) - 200
 _RECORD_BYTES = (16 << 20) - 4_096
+_SNS_ARN = "arn:aws:sns:us-east-1:123456789012"
 _SIGNED = {
     "Authorization": "AWS4-HMAC-SHA256 Credential=QMQK0123456789abcdef/20260101/us-east-1/sqs/"
     f"aws4_request, SignedHeaders=host;x-amz-date, Signature={'0' * 64}",
@@ -127,3 +129,43 @@ async def largest_forged_details(node: ProbedNode) -> str:
 async def largest_batch(node: ProbedNode) -> str:
     record = Record(value=bytes(130), headers=[Header(name="h")] * 3)
     return await _receive(node, "batch", record, 100_000)
+
+
+async def _sns(node: ProbedNode, action: str, topic: str, fields: Mapping[str, str]) -> str:
+    form = {"Action": action, "Name": topic, "TopicArn": f"{_SNS_ARN}:{topic}", **fields}
+    return await _post(node, urlencode(form).encode(), 200)
+
+
+async def _filtered(node: ProbedNode, topic: str, rules: list[Any], count: int, body: Any) -> str:
+    """Publishes to subscriptions whose policies all reject the body."""
+    await _sns(node, "CreateTopic", topic, {})
+    fields = {
+        "Protocol": "sqs",
+        "Attributes.entry.1.key": "FilterPolicyScope",
+        "Attributes.entry.1.value": "MessageBody",
+        "Attributes.entry.2.key": "FilterPolicy",
+        "Attributes.entry.2.value": json.dumps({"a": rules}, separators=(",", ":")),
+    }
+    for number in range(count):
+        endpoint = f"{_SNS_ARN.replace('sns', 'sqs')}:{topic}-{number}"
+        await _sns(node, "Subscribe", topic, {**fields, "Endpoint": endpoint})
+    message = json.dumps({"a": body}, separators=(",", ":"))
+    return await _sns(node, "Publish", topic, {"Message": message})
+
+
+async def sns_largest_filter_policies(node: ProbedNode) -> str:
+    return await _filtered(node, "policies", [{"anything-but": [1] * 130_000}], 10, 1)
+
+
+async def sns_most_operators_and_values(node: ProbedNode) -> str:
+    rules = [{"suffix": f"x{number}"} for number in range(150)]
+    return await _filtered(node, "values", rules, 2, [f"{number:x}" for number in range(35_000)])
+
+
+async def sns_most_arrays(node: ProbedNode) -> str:
+    return await _filtered(node, "arrays", [2], 1, [[1]] * 65_000)
+
+
+async def sns_thousand_filtered_subscriptions(node: ProbedNode) -> str:
+    rules = [{"prefix": f"x{number}"} for number in range(150)]
+    return await _filtered(node, "thousand", rules, 1_000, "y")
