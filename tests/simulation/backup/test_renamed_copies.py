@@ -9,8 +9,8 @@ from node.cli.backup import small_topics
 from node.store.metadata.copies import former_names
 from tests.simulation.backup.harness import BackupScene, drain, with_backups
 from tests.simulation.backup.test_moving_letters import to_queue
+from tests.simulation.mirrors.copied_rights import copy, may
 from tests.simulation.mirrors.harness import two_sites
-from tests.simulation.mirrors.test_confinement import copy, may
 from tests.simulation.mqtt.harness import MqttCluster
 
 

@@ -14,9 +14,9 @@ from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1.queues_pb2 import QueueConfig
 from tests.integration import backups
 from tests.simulation.destinations.harness import DLQ, fails, with_destinations
-from tests.simulation.destinations.test_destination_rights import with_users
 from tests.simulation.destinations.test_scheduled_messages import MANAGEMENT
 from tests.simulation.destinations.test_transacted_schedules import stored_count
+from tests.simulation.destinations.users import with_users
 from tests.simulation.whole.environment import repeatable_process
 
 SOON = {"AMQ_SCHEDULED_DELAY": 4_000}

@@ -1,44 +1,22 @@
 """Tests that ACL entries and quotas apply to destinations."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
-from node.api.auth.options import AuthMode
 from node.api.names import escape
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as queues
-from quorumq.v1 import routing_pb2 as routing
-from quorumq.v1.records_pb2 import Header, Record
+from quorumq.v1.records_pb2 import Header
 from tests.simulation.amqp.client import closes
-from tests.simulation.api.secured import Secured, batch, refused, root
-from tests.simulation.destinations.harness import fails, with_destinations
+from tests.simulation.api.secured import batch, refused, root
+from tests.simulation.destinations.harness import fails
+from tests.simulation.destinations.users import with_users
 
 REPLIES = "temp-queue://ID:a:1"
-
-
-class Users(Secured):
-    async def jms(self, name, *rights, **options):
-        """Returns the connection of a new user, which has logged in."""
-        context = (await self.user(name, *rights))()
-        await self.manage.queues.list(context)
-        return self.cluster.jms(context=lambda: replace(context), **options)
-
-    async def channel(self, user):
-        return await self.cluster.channel(user=user, password=self.tokens[user].secret)
-
-    async def publish(self, who, key, exchange=""):
-        request = routing.PublishRequest(exchange=exchange, records=[Record(subject=key)])
-        return await self.manage.routing.publish(request, who())
-
-
-@with_destinations(auth=AuthMode.REQUIRED).extend
-async def with_users(cluster):
-    yield Users(cluster)
 
 
 @with_users

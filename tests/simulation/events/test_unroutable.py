@@ -13,7 +13,7 @@ from tests.simulation.api.declared import declared
 from tests.simulation.api.secured import refused, root
 from tests.simulation.events.harness import events, native
 from tests.simulation.mqtt.harness import with_mqtt
-from tests.simulation.mqtt.test_rights import with_mqtt_users
+from tests.simulation.mqtt.users import with_mqtt_users
 
 
 @with_api(nodes=1)

@@ -12,6 +12,7 @@ from node.delivery.kafka_groups.epoch_member import EpochMember
 from node.protocols.kafka.names import kafka_name
 from tests import work_clock
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
+from tests.simulation.groups.catalog_entries import entry_of
 from tests.simulation.groups.harness import (
     TOPIC,
     SimulatedMember,
@@ -19,7 +20,6 @@ from tests.simulation.groups.harness import (
     has_coordinators,
     persistently,
 )
-from tests.simulation.groups.test_placement import entry_of
 
 MEMBERS = 400
 NAMES = tuple(sorted([TOPIC, *(f"default/absent-{number}" for number in range(100))]))

@@ -13,10 +13,10 @@ from node.delivery.kafka_groups.hosted import HostedGroup
 from node.delivery.kafka_groups.stores import GroupRowStore
 from node.server.observability.replica_metrics import replica_metrics
 from node.store.metadata.coordinator_placement import CoordinatorPlacement
-from node.store.metadata.objects.group_records import stored_group
 from node.store.metadata.objects.model import OBJECT_BYTES_MAX
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
+from tests.simulation.groups.catalog_entries import entry_of
 from tests.simulation.groups.harness import (
     SESSION_S,
     TOPIC,
@@ -30,10 +30,6 @@ from tests.simulation.groups.harness import (
     refuse_placement,
     shard_of,
 )
-
-
-def entry_of(cluster, key="billing"):
-    return stored_group(cluster.nodes[controller_of(cluster)].broker.catalog, key)
 
 
 def controller_index(cluster):

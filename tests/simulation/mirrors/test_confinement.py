@@ -4,8 +4,7 @@ import asyncio
 
 import pytest
 
-from node.api.auth.mirrored_rights import StandbyAuthorizer
-from node.api.auth.permissions import Action, AuthMethod, Permission, Principal
+from node.api.auth.permissions import Action
 from node.cli.backup import small_topics
 from node.protocols.activemq.openwire.commands import WireQueue, WireTopic
 from node.store.metadata.mirrors.model import DIFFERS, LEFTOVER
@@ -14,6 +13,7 @@ from quorumq.errors import QuorumqError
 from tests.simulation.backup.harness import BackupScene, drain
 from tests.simulation.groups.harness import coordinator_for
 from tests.simulation.groups.test_wire import enter
+from tests.simulation.mirrors.copied_rights import copy, may
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.test_failback import (
     by_subject,
@@ -30,11 +30,6 @@ from tests.simulation.openwire.client import text_of
 longer = pytest.mark.longer
 
 
-async def copy(site, name=NAME, **config):
-    await site.mirror(name, include_security=True, **config)
-    return await site.caught_up(name)
-
-
 async def delete(site, name=NAME):
     await site.client.mirrors.delete_mirror(name, delete_topics=True)
     await site.cluster.until(lambda: name not in site.catalog.mirror_by_name, "deletion")
@@ -46,11 +41,6 @@ async def kept_of_five(client, *queues):
         await client.send(queue, b"x")
     await asyncio.sleep(2)
     return [len(await drain(client, queue)) for queue in queues]
-
-
-def may(site, user, action, topic=None):
-    principal = Principal(user, AuthMethod.PASSWORD)
-    return StandbyAuthorizer(site.catalog).allows(principal, Permission(action, topic))
 
 
 @pytest.mark.longer

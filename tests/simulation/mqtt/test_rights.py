@@ -6,42 +6,17 @@ import json
 import pytest
 
 from jepsen.clients import mqtt_packets
-from node.api.auth.options import AuthMode
 from quorumq.v1 import mqtt_pb2
-from tests.simulation.api.secured import Secured, root
-from tests.simulation.harness import ROOT_TOKEN
-from tests.simulation.mqtt.client import MqttFailure
-from tests.simulation.mqtt.harness import with_mqtt
-
-NOT_AUTHORIZED, QUOTA_EXCEEDED = 0x87, 0x97
-OWN, ALL = "mqtt-topic:default/dev/${client_id}/#", "mqtt-topic:default/#"
-
-
-class Site(Secured):
-    def login(self, user):
-        secret = ROOT_TOKEN if user == "root" else self.tokens[user].secret
-        return {"user": ":token", "password": secret}
-
-    def connect(self, user, client_id, **options):
-        return self.cluster.connect(client_id, **self.login(user), **options)
-
-    def resume(self, user, client_id):
-        return self.cluster.resume(client_id, **self.login(user))
-
-
-@with_mqtt(auth=AuthMode.REQUIRED).extend
-async def with_mqtt_users(cluster):
-    yield Site(cluster)
-
-
-async def refusal(connecting):
-    with pytest.raises(MqttFailure) as failure:
-        await connecting
-    return failure.value.reason
-
-
-async def topics(client):
-    return [message.topic for message in await client.take_within(0.5)]
+from tests.simulation.api.secured import root
+from tests.simulation.mqtt.users import (
+    ALL,
+    NOT_AUTHORIZED,
+    OWN,
+    QUOTA_EXCEEDED,
+    refusal,
+    topics,
+    with_mqtt_users,
+)
 
 
 @pytest.mark.longer

@@ -5,22 +5,11 @@ import asyncio
 import pytest
 
 from node.api.auth import forwards, routed_denies
-from quorumq.v1 import admin_pb2, messaging_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
+from quorumq.v1 import admin_pb2, mqtt_pb2, policies_pb2, queues_pb2, routing_pb2
 from tests.simulation.api.secured import caller, refused, root
-from tests.simulation.mqtt.test_rights import NOT_AUTHORIZED, topics, with_mqtt_users
+from tests.simulation.mqtt.routed import bind, check, exchange, pull, queue, to_queue
+from tests.simulation.mqtt.users import NOT_AUTHORIZED, topics, with_mqtt_users
 from tests.simulation.rights.test_resolved_names import declare
-
-
-async def bind(site, source, **binding):
-    request = routing_pb2.BindRequest(bindings=[{"source": source, **binding}])
-    await site.manage.routing.bind(request, root())
-
-
-async def pull(site, user, queue, wait_ms=0):
-    request = messaging_pb2.PullRequest(
-        topic=queue, subscription="queue", request_id=user, wait_ms=wait_ms
-    )
-    return str(await site.manage.receive(request, caller(site.tokens[user].secret)()))
 
 
 @with_mqtt_users
@@ -64,11 +53,11 @@ async def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_
     site,
 ):
     await site.user("ann", "consume default/*", "deny consume mqtt-topic:default/dev/+/keys")
-    for queue, key in ("bound", "dev.#"), ("bound-heat", "dev.*.heat"):
-        await declare(site, queue)
-        await bind(site, "amq.topic", queue=queue, routing_key=key)
-    for queue in "mapped", "mapped-heat":
-        await declare(site, queue)
+    for queue_name, key in ("bound", "dev.#"), ("bound-heat", "dev.*.heat"):
+        await declare(site, queue_name)
+        await bind(site, "amq.topic", queue=queue_name, routing_key=key)
+    for queue_name in "mapped", "mapped-heat":
+        await declare(site, queue_name)
     for mapping in (
         {"topic_filter": "dev/#", "topic": "mapped"},
         {"topic_filter": "dev/+/heat", "topic": "mapped-heat"},
@@ -87,33 +76,10 @@ async def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_
         assert "SECRET" in await pull(site, "ann", queue, 1_000)
 
 
-async def queue(site, name, shared=True, **config):
-    request = queues_pb2.DeclareQueueRequest(name=name, config=config, shared=shared)
-    await site.manage.queues.declare_queue(request, root())
-
-
-async def exchange(site, name, who=root, **config):
-    config = {"type": routing_pb2.EXCHANGE_TYPE_FANOUT, **config}
-    request = routing_pb2.DeclareExchangeRequest(name=name, config=config)
-    await site.manage.routing.declare_exchange(request, who())
-
-
 async def policy(site, pattern, **settings):
     wanted = {"name": "p", "pattern": pattern, "settings": settings}
     request = policies_pb2.SetPolicyRequest(policy=wanted, allow_data_loss=True)
     await site.manage.policies.set_policy(request, root())
-
-
-async def check(site, *, closed=(), readable=()):
-    for name in closed:
-        with refused("PERMISSION_DENIED", "dead-lettered there"):
-            await pull(site, "ann", name)
-    for name in readable:
-        await pull(site, "ann", name)
-
-
-def to_queue(name):
-    return {"dead_letter_exchange": "", "dead_letter_routing_key": name}
 
 
 @pytest.mark.longer

@@ -12,6 +12,7 @@ from node.messaging.mqtt.routing.shares import share_name
 from node.store.metadata.routing.filter_index import FilterKind
 from node.store.metadata.topics.names import escape
 from tests.simulation.mqtt.harness import with_mqtt
+from tests.simulation.mqtt.offline_sessions import offline
 
 QUOTA_EXCEEDED = 0x97
 SHARE = "$share/workers/jobs/#"
@@ -23,13 +24,6 @@ def catalog_of(cluster):
 
 def has_share(cluster):
     return catalog_of(cluster).topic_by_name(f"default/{escape(share_name(SHARE))}") is not None
-
-
-async def offline(cluster, client_id, *filters, node_id=1, **options):
-    client = await cluster.resume(client_id, node_id, **options)
-    for one in filters:
-        assert await client.subscribe(one) == 1
-    await client.disconnect()
 
 
 @pytest.mark.longer

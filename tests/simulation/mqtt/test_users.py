@@ -13,7 +13,7 @@ from node.messaging.mqtt.sessions.users import UserSessions
 from quorumq.v1 import mqtt_pb2
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import refused, root
-from tests.simulation.mqtt.test_rights import ALL, QUOTA_EXCEEDED, refusal, topics, with_mqtt_users
+from tests.simulation.mqtt.users import ALL, QUOTA_EXCEEDED, refusal, topics, with_mqtt_users
 
 
 async def delete(site, user):

@@ -15,11 +15,11 @@ from tests.simulation.api.declared import Declared
 from tests.simulation.api.letters import hold
 from tests.simulation.api.secured import root
 from tests.simulation.backup.harness import BackupScene
-from tests.simulation.destinations.test_destination_rights import with_users
+from tests.simulation.destinations.users import with_users
+from tests.simulation.mirrors.copied_rights import copy, may
 from tests.simulation.mirrors.harness import two_sites
-from tests.simulation.mirrors.test_confinement import copy, may
-from tests.simulation.mqtt.test_rights import NOT_AUTHORIZED, topics, with_mqtt_users
-from tests.simulation.mqtt.test_routed_denies import bind, check, exchange, pull, queue, to_queue
+from tests.simulation.mqtt.routed import bind, check, exchange, pull, queue, to_queue
+from tests.simulation.mqtt.users import NOT_AUTHORIZED, topics, with_mqtt_users
 
 longer = pytest.mark.longer
 

@@ -8,9 +8,9 @@ from node.api.auth import forwards
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1 import mqtt_pb2, routing_pb2
 from tests.simulation.api.secured import root
-from tests.simulation.destinations.test_destination_rights import with_users
-from tests.simulation.mqtt.test_rights import ALL, topics, with_mqtt_users
-from tests.simulation.mqtt.test_routed_denies import queue, to_queue
+from tests.simulation.destinations.users import with_users
+from tests.simulation.mqtt.routed import queue, to_queue
+from tests.simulation.mqtt.users import ALL, topics, with_mqtt_users
 
 
 @with_users(nodes=1)

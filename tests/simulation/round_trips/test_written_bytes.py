@@ -13,7 +13,7 @@ from tests import work_clock
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.mqtt.harness import with_mqtt
-from tests.simulation.mqtt.test_routing import offline
+from tests.simulation.mqtt.offline_sessions import offline
 from tests.simulation.shared.harness import shared_replicas
 from tests.simulation.stomp.harness import with_stomp
 from tests.tiers import tiered

@@ -17,7 +17,7 @@ from tests.simulation.amqp.test_full_disks import set_full
 from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
 from tests.simulation.api.publishing import held_bytes
 from tests.simulation.mqtt.harness import with_mqtt
-from tests.simulation.mqtt.test_routing import offline
+from tests.simulation.mqtt.offline_sessions import offline
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.shared.admin import alter
 from tests.simulation.shared.harness import lead_on, shared_replicas, until_parked
