@@ -17,6 +17,7 @@ A submission is handed over in three steps:
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -260,7 +261,7 @@ class CopySequence:
         self._idle.set()
 
 
-class CopySender:
+class CopySender(ABC):
     """Sends copies. Each queue gets the messages of one CopySequence in the order of the calls."""
 
     def __init__(
@@ -305,6 +306,10 @@ class CopySender:
         `is_awaited_live` says that the messages are also on their way to connected clients.
         """
         options = PublishOptions(sequence, answer_by, user, waits_for_disk)
+        for message in messages:
+            if message.route.has_subscribers:
+                sequence.add(self._with_subscribers(sequence, options, messages, failures, done))
+                return
         completion = _Completion(
             messages,
             failures,
@@ -319,7 +324,18 @@ class CopySender:
         if not (is_lone and self._send_lone(completion)):
             sequence.add(self._hand_over(completion))
 
-    def sending(
+    @abstractmethod
+    def _with_subscribers(
+        self,
+        sequence: CopySequence,
+        options: PublishOptions,
+        messages: Sequence[RoutedMessage],
+        failures: Failures,
+        done: Callable[[Failures], None],
+    ) -> Steps[None]:
+        """Sends messages of which some go to SNS subscriptions; see sns/copies.py."""
+
+    def _sending(
         self,
         sequence: CopySequence,
         options: PublishOptions,
@@ -327,7 +343,7 @@ class CopySender:
         done: Callable[[Failures], None],
         on_refusal: RefusalListener,
     ) -> Steps[None]:
-        """Returns the steps of `send`, for a caller that adds them to the sequence itself."""
+        """Returns the steps that send one round of `_with_subscribers`."""
         failures: Failures = [None] * len(messages)
         completion = _Completion(
             messages, failures, done, self._work, sequence, options, False, on_refusal

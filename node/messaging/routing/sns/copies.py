@@ -28,42 +28,22 @@ _OnRefusal = Callable[[int, RoutedQueue, RequestRefused], None]
 
 
 class SnsCopySender(CopySender):
-    """Passes all other messages to CopySender unchanged."""
+    """Completes CopySender with the copies for subscriptions."""
 
     def __init__(self, *arguments: Any, sns: SnsOptions) -> None:
         super().__init__(*arguments)
         self._options = sns
 
-    def send(
+    def _with_subscribers(
         self,
         sequence: CopySequence,
+        options: PublishOptions,
         messages: Sequence[RoutedMessage],
         failures: Failures,
-        answer_by: float,
         done: Callable[[Failures], None],
-        *,
-        waits_for_disk: bool = False,
-        user: str = "",
-        is_awaited_live: bool = False,
-    ) -> None:
-        for message in messages:
-            if message.route.has_subscribers:
-                break
-        else:
-            super().send(
-                sequence,
-                messages,
-                failures,
-                answer_by,
-                done,
-                waits_for_disk=waits_for_disk,
-                user=user,
-                is_awaited_live=is_awaited_live,
-            )
-            return
-        options = PublishOptions(sequence, answer_by, user, waits_for_disk)
-        sending = partial(self.sending, sequence, options)
-        sequence.add(_Submission(self, sequence, messages, failures, done, sending).begin())
+    ) -> Steps[None]:
+        sending = partial(self._sending, sequence, options)
+        return _Submission(self, sequence, messages, failures, done, sending).begin()
 
     def for_transaction(self, messages: Sequence[RoutedMessage]) -> Steps[Sequence[RoutedMessage]]:
         """Returns the copies that a transaction stores. It can have no deduplication ids."""
