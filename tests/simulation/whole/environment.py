@@ -1,6 +1,7 @@
 """Provides the simulated cluster with all protocols, its faults, and a repeatable process."""
 
 import asyncio
+import math
 import os
 import secrets
 from contextlib import asynccontextmanager, contextmanager
@@ -11,6 +12,7 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.base.encryption.keys import Key
+from node.cli.backup import locks
 from node.protocols.http.exchange import Exchange
 from node.store.storage.engine_sealed import SealedEngine
 from node.store.storage.page_tree import hide_names
@@ -160,4 +162,5 @@ def repeatable_process(seed):
         patch.setattr(asyncio, "to_thread", _without_thread)
         patch.setattr(Exchange, "convert", lambda _self, _size, work: _without_thread(work))
         patch.setattr(os, "fsync", lambda _descriptor: None)  # The backup store never crashes.
+        patch.setattr(locks, "STALE_AFTER_S", math.inf)  # The lock of a backup uses real time.
         yield patch
