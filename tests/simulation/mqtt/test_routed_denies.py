@@ -68,12 +68,12 @@ async def test_a_deny_on_mqtt_topics_covers_what_they_are_mapped_to_unless_that_
     device = await site.connect("root", "device")
     await device.publish("dev/7/keys", b"SECRET")
     await device.publish("dev/7/heat", b"WARM")
-    for queue in "mapped", "bound":
-        assert "WARM" in await pull(site, "ann", f"{queue}-heat", 1_000)
+    for queue_name in "mapped", "bound":
+        assert "WARM" in await pull(site, "ann", f"{queue_name}-heat", 1_000)
         with refused("PERMISSION_DENIED", "routed to it"):
-            await pull(site, "ann", queue)
-        await site.grant("ann", f"consume {queue}")
-        assert "SECRET" in await pull(site, "ann", queue, 1_000)
+            await pull(site, "ann", queue_name)
+        await site.grant("ann", f"consume {queue_name}")
+        assert "SECRET" in await pull(site, "ann", queue_name, 1_000)
 
 
 async def policy(site, pattern, **settings):
