@@ -3,7 +3,7 @@
 An idle batcher is kept, because its producer id occupies the partition until it expires, and a new
 batcher would need another. There may be a million shared topics, however. Of those, only the most
 recent keep a batcher, and further ones keep its *identity*: the producer id and next sequence.
-A fan-out can reach all of them, so a batcher that is idle after copies is dropped at once.
+A fan-out can reach all of them, so its excess batchers are dropped as soon as they are idle.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class BatcherTable:
             identity = (
                 self._identities.pop(group_id, _NO_IDENTITY) if has_identity else _NO_IDENTITY
             )
-            release = partial(self._drop, key)
+            release = partial(self._release, key)
             batcher = PartitionBatcher(
                 self._context, topic.number, partition, ids, identity, release
             )
@@ -98,6 +98,10 @@ class BatcherTable:
         for key in idle[:excess]:
             self._drop(key)
         self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
+
+    def _release(self, key: tuple[int, bool]) -> None:
+        if len(self._batchers) > IDLE_BATCHERS_MAX:
+            self._drop(key)
 
     def _drop(self, key: tuple[int, bool]) -> None:
         """Drops an idle batcher, and keeps its identity."""

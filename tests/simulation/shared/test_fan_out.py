@@ -7,7 +7,7 @@ import pytest
 from jepsen.clients import mqtt_packets as p
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
-from node.log.produce import batcher, fan_out_window
+from node.log.produce import batcher, batcher_table, fan_out_window
 from node.log.produce.group_appends import GroupAppender
 from node.protocols.amqp import methods as m
 from node.store.metadata.shared import apply
@@ -107,7 +107,8 @@ async def test_single_messages_follow_the_copies_that_a_leader_returns(cluster, 
 
 
 @with_amqp(nodes=1)
-async def test_a_fan_out_leaves_no_batchers_but_keeps_their_producer_ids(cluster):
+async def test_a_fan_out_drops_excess_batchers_but_keeps_their_ids(cluster, *, monkeypatch):
+    monkeypatch.setattr(batcher_table, "IDLE_BATCHERS_MAX", 0)
     channel = await bound(cluster)
     batchers = cluster.nodes[1].services._publisher._batchers
     await send(channel, "a")
