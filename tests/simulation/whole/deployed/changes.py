@@ -123,6 +123,14 @@ async def _reimport(site):
     await manage(site, "POST", "definitions/%2F", own)
 
 
+def kept_arguments(step):
+    """An import reports and omits an `x-max-age` for which a declaration would be refused."""
+    arguments = dict(step.arguments)
+    if step.origin == "import" and step.type != "stream":
+        arguments.pop("x-max-age", None)
+    return arguments
+
+
 async def check_arguments(site, queue, declared):
     """A tool such as Terraform replaces a queue whose arguments seem to have changed."""
     found = (await site.insist(manage, site, "GET", f"queues/%2F/{queue}"))["arguments"]

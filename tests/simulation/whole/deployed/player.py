@@ -108,7 +108,7 @@ class Player:
         site.world.facts[f"deployment: {type(step).__name__}"] += 1
         if is_new and isinstance(step, model.DeclareQueue):
             if step.type not in changes.OWN_TYPES:
-                self.declared[step.queue] = step.arguments
+                self.declared[step.queue] = changes.kept_arguments(step)
             if step.placement:
                 await site.insist(
                     site.client.admin.alter_topic, step.queue, placement=step.placement
