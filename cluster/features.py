@@ -114,3 +114,4 @@ SHARED_EXPIRIES: Final = 27  # A row of a queue has only the earliest expiry of 
 REFUSED_ROWS: Final = 27  # A mirror does not follow a move for which its cluster lacks the space.
 
 DATES_AHEAD: Final = 28  # Records are dated by a forward jump that the cluster still ignores.
+KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.

@@ -67,6 +67,16 @@ class KafkaNodes(Protocol):
         """Returns when the node serves again."""
 
 
+class RecordPipeline(Protocol):
+    """Writes and reads compressed events in a topic of several partitions."""
+
+    async def produce(self, records: int) -> None:
+        """Returns when all records are confirmed."""
+
+    async def fetch(self, records: int) -> None:
+        """Reads the topic from its beginning, as a new consumer."""
+
+
 class TransactionalWriter(Protocol):
     """Writes to one topic in transactions. Its calls block."""
 
@@ -95,6 +105,9 @@ class KafkaProtocolDriver(BrokerDriver, Protocol):
     ) -> float:
         """Lets share consumers join on an empty topic, has `send` store a backlog of `records`,
         and returns how many of them are accepted per second."""
+
+    def pipeline(self, codec: str) -> AbstractAsyncContextManager[RecordPipeline]:
+        """Creates a topic for a producer with this compression, and deletes it on exit."""
 
     def transactions(self, *, linger_ms: int) -> AbstractAsyncContextManager[TransactionalWriter]:
         """Creates a single-partition topic for the writer, and deletes it on exit."""

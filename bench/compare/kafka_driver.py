@@ -20,7 +20,14 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import NewTopic
 
 from bench.cluster import ClusterFailed
-from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes, TransactionalWriter
+from bench.compare.driver import (
+    NODES,
+    ConfirmedPublisher,
+    KafkaNodes,
+    RecordPipeline,
+    TransactionalWriter,
+)
+from bench.compare.kafka_pipeline import PARTITIONS, KafkaPipeline
 from bench.compare.kafka_shares import SHARE_GROUP, ShareConsumers
 from bench.compare.kafka_steady_load import PacedKafkaClients
 from bench.compare.kafka_transactions import KafkaTransactions
@@ -63,6 +70,12 @@ class KafkaDriver:
         settings = {"acks": "all", "enable.idempotence": True, "linger.ms": linger_ms}
         async with self._topic(queue):
             yield _Publisher(Producer(self._client | settings), queue)
+
+    @asynccontextmanager
+    async def pipeline(self, codec: str) -> AsyncIterator[RecordPipeline]:
+        topic = uuid4().hex
+        async with self._topic(topic, PARTITIONS):
+            yield KafkaPipeline(self._client, _CONSUMER, topic, codec)
 
     @asynccontextmanager
     async def transactions(self, *, linger_ms: int) -> AsyncIterator[TransactionalWriter]:

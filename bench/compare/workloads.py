@@ -36,6 +36,8 @@ _BACKLOG_GROWTH_MAX = 50
 _FETCHED_PER_S, _FETCHED_MAX = 250_000, 2_000_000
 _TRANSFORMED_PER_S, _COMMIT_INTERVAL_S = 150_000, 0.1
 _SHARED_PER_S, _SHARE_CONSUMERS = 150_000, 16
+_PIPELINE_PER_S = 100_000
+_PIPELINE_READERS = 3
 BEFORE_KILL_RECORDS = 20
 
 
@@ -114,6 +116,31 @@ class BacklogFetch:
             rate = await driver.fetch_rate(topic, records)
             driver.cpu.stop(records)
             return rate
+
+
+@dataclass
+class CompressedPipeline:
+    """Times the producer of a compressed topic, or else its `readers`, one after the other."""
+
+    name: str
+    title: str
+    codec: str
+    readers: int = 0
+    unit: str = "records/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        records = min(ceil(_PIPELINE_PER_S * seconds), _FETCHED_MAX)
+        async with driver.pipeline(self.codec) as pipeline:
+            if self.readers:
+                await pipeline.produce(records)
+            passes = [pipeline.fetch] * self.readers or [pipeline.produce]
+            driver.cpu.start()
+            began = perf_counter()
+            for one_pass in passes:
+                await one_pass(records)
+            driver.cpu.stop(records * len(passes))
+            return records * len(passes) / (perf_counter() - began)
 
 
 @dataclass
@@ -279,6 +306,13 @@ def workloads_for(peer: str) -> list[ComparedWorkload]:
         workloads.append(BacklogFetch())
         for size_kb, body in _BODIES_BY_KB.items():
             workloads.append(BacklogFetch(f"fetch-{size_kb}k", f"Fetch, {size_kb} KB", body))
+        for codec in ("lz4", "zstd"):
+            workloads += [
+                CompressedPipeline(f"bulk-{codec}", f"Bulk produce, JSON in {codec}", codec),
+                CompressedPipeline(
+                    f"fetch-{codec}", f"Fetch, JSON in {codec}", codec, _PIPELINE_READERS
+                ),
+            ]
         # The kills come last, because a restarted JVM is cold.
         workloads += [
             SingleTransaction("transaction", "One-record transactions back to back, p50", 0),

@@ -15,6 +15,7 @@ from node.base.records.delay_header import DELAY_HEADER as DELAY_HEADER
 from node.base.records.delay_header import stated_delay_ms as stated_delay_ms
 from node.base.records.extra_keys import ExtraKeys as ExtraKeys
 from node.base.records.extra_keys import add_extra_keys as add_extra_keys
+from node.base.records.groups import GROUP_HEADER
 from node.base.records.headers import EXTRA_KEYS_HEADER as EXTRA_KEYS_HEADER
 from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
@@ -26,6 +27,8 @@ from node.base.records.ingest import RECORDS_MAX as RECORDS_MAX
 from node.base.records.ingest import RESERVED_PREFIX
 from node.base.records.ingest import TTL_MS_MAX as TTL_MS_MAX
 from node.base.records.ingest import BatchLimits as BatchLimits
+from node.base.records.ingest import Ingested as Ingested
+from node.base.records.kafka_batches import KAFKA_PROTOCOL
 from node.base.records.sparse import offsets_and_size as offsets_and_size
 from node.base.records.timestamps import APPEND_TIMED as APPEND_TIMED
 from node.base.records.timestamps import marks_of as marks_of
@@ -34,6 +37,8 @@ from node.messaging.mqtt.message import MQTT_PROTOCOL
 from node.messaging.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
+
+REPLY_HEADERS = ("reply-to", "JMSReplyTo")  # For the second, see node/base/filters/jms_fields.py.
 
 
 class DeliveredRecord(NamedTuple):
@@ -51,7 +56,7 @@ class WireProtocol(Enum):
     """Gives each protocol the first byte of its `Record.protocol_data`. Values are stored."""
 
     SQS = b"\x01"
-    KAFKA = b"\x02"
+    KAFKA = KAFKA_PROTOCOL
     AMQP = b"\x03"
     REDIS = b"\x04"
     JMS = JMS_PROTOCOL
@@ -62,6 +67,11 @@ class WireProtocol(Enum):
 def is_ordinary_name(name: str) -> bool:
     """Returns whether the broker accepts a header of this name from a producer."""
     return 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX and not name.startswith(RESERVED_PREFIX)
+
+
+def is_inert_name(name: str) -> bool:
+    """Returns whether a header of this name is ordinary, and means nothing while it is produced."""
+    return is_ordinary_name(name) and name != GROUP_HEADER and name not in REPLY_HEADERS
 
 
 def protocol_data(protocol: WireProtocol, payload: bytes) -> bytes:

@@ -5,20 +5,25 @@ from __future__ import annotations
 import gzip
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import cramjam
 import zstandard
+from aiokafka.codec import lz4_encode
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 from google.protobuf.message import DecodeError
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 from kafka.record.memory_records import MemoryRecords
 
 from node.api.records import encode_batch
-from node.base.records.compression import decompressed
+from node.base.records.compression import as_sent, decompressed, decompressed_bytes
 from node.base.records.ingest import BatchLimits, BatchRefused, ingest
+from node.base.records.kafka_batches import kafka_append
+from node.base.records.kafka_codecs import KafkaCodec, decompress
+from node.partition.commands import Append
 from node.protocols.kafka.batches.batch_decoder import KafkaBatchDecoder
-from node.protocols.kafka.batches.batch_encoder import encode_steps
+from node.protocols.kafka.batches.batch_encoder import encode_steps, unchanged_parts
 from node.protocols.kafka.batches.batch_format import (
     CODEC_MASK,
     HEADER_BYTES,
@@ -26,26 +31,28 @@ from node.protocols.kafka.batches.batch_format import (
     framed,
     parse_header,
 )
-from node.protocols.kafka.batches.decompression import KafkaCodec, decompress
 from node.protocols.kafka.batches.record_details import KafkaHeader
 from node.protocols.kafka.codec import long_body, parse_request
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.request_check import MalformedRequest
 from node.protocols.kafka.routes import KafkaRoute
 from node.v1.wire_pb2 import Delivery
-from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record
+from quorumq.v1.records_pb2 import HEADER_TYPE_DOUBLE, Header, Record, RecordBatch
 from tests.fuzz.target import FuzzTarget
 
 # A record is a timestamp, a key, a value and headers.
 PlainRecord = tuple[int, bytes | None, bytes | None, list[KafkaHeader]]
 
 LIMITS = BatchLimits(4 << 20, 4 << 20)
+_TIGHT_LIMITS = BatchLimits(300, 400)
 _SHORT_HEADER = struct.Struct(">BBq")  # attributes, record count, base timestamp
 _RECORDS: list[PlainRecord] = [
     (1_700_000_000_000, b"key", b"value" * 30, []),
     (-1, None, None, [("a", b"1"), ("", None), ("quorumq-b", b""), ("a", b"2")]),
     (5, b"", b"", [("ü", b"\xff")]),
 ]
+# These are stored as they arrive.
+_ORDINARY_RECORDS: list[PlainRecord] = [_RECORDS[0], (9, None, None, [("a", None)]), _RECORDS[2]]
 _REQUESTS = (
     *(producer.ProduceRequest, producer.InitProducerIdRequest, consumer.FetchRequest),
     *(consumer.ListOffsetsRequest, consumer.JoinGroupRequest, consumer.SyncGroupRequest),
@@ -83,7 +90,7 @@ def compressed_forms(body: bytes) -> dict[str, tuple[int, bytes]]:
         "gzip": (KafkaCodec.GZIP, gzip.compress(body, 1, mtime=0)),
         "raw snappy": (KafkaCodec.SNAPPY, bytes(cramjam.snappy.compress_raw(body))),
         "framed snappy": (KafkaCodec.SNAPPY, xerial(body)),
-        "lz4": (KafkaCodec.LZ4, bytes(cramjam.lz4.compress(body))),
+        "lz4": (KafkaCodec.LZ4, bytes(lz4_encode(body, level=0))),
         "zstd": (KafkaCodec.ZSTD, zstandard.compress(body)),
         "zstd stream": (KafkaCodec.ZSTD, streaming.compress(body) + streaming.flush()),
     }
@@ -94,12 +101,28 @@ def kafka_batch(body: bytes, count: int, base_timestamp_ms: int = 0, attributes:
     return framed(0, header, body)
 
 
-def stored(data: bytes, bytes_max: int = LIMITS.batch_bytes_max) -> bytes:
-    """Returns what a node stores for a Kafka batch. Raises KafkaRefused."""
-    decoder = KafkaBatchDecoder(data, parse_header(data))
+def stored(
+    data: bytes, bytes_max: int = LIMITS.batch_bytes_max, *, keeps_times: bool = True
+) -> bytes:
+    """Returns what a node stores for a Kafka batch that it transcodes. Raises KafkaRefused."""
+    decoder = KafkaBatchDecoder(data, parse_header(data), keeps_times=keeps_times)
     for _ in decoder.steps(bytes_max):
         pass
     return decoder.batch
+
+
+def unchanged(
+    data: bytes, limits: BatchLimits = LIMITS, *, keeps_times: bool = True
+) -> Append | None:
+    """Returns the command that stores a batch as it arrived, or None if it is transcoded or
+    refused."""
+    with suppress(KafkaRefused):
+        decoder = KafkaBatchDecoder(data, parse_header(data), keeps_times=keeps_times)
+        for _ in decoder.steps(limits.batch_bytes_max, limits):
+            pass
+        if decoder.unchanged is not None:
+            return decoder.unchanged[0]
+    return None
 
 
 def fetched(batch: bytes, count: int) -> bytes:
@@ -122,12 +145,35 @@ def read_back(data: bytes) -> dict[int, PlainRecord]:
     return records
 
 
+def check_unchanged(data: bytes, limits: BatchLimits = LIMITS, *, keeps_times: bool = True) -> bool:
+    """Returns whether a batch is stored as it arrived. Then transcoding must accept it too, and no
+    reader may see a difference."""
+    if (append := unchanged(data, limits, keeps_times=keeps_times)) is None:
+        return False
+    batch = bytes(append.batch)
+    transcoded = stored(data, limits.batch_bytes_max, keeps_times=keeps_times)
+    expected, _ = ingest(transcoded, limits, has_producer=False)
+    for name in ("record_count", "created_count", "created_min_ms", "created_max_ms"):
+        assert getattr(append, name) == getattr(expected, name), name
+    received = as_sent(batch, accepts_zstd=True)
+    assert RecordBatch.FromString(received).codec == RecordBatch.FromString(transcoded).codec
+    assert decompressed(batch) == decompressed(received) == decompressed(transcoded)
+    assert len(decompressed(batch)) <= decompressed_bytes(batch)
+    returned = b"".join(unchanged_parts(Delivery(append_time_ms=7), batch, allows_zstd=True) or ())
+    assert returned[HEADER_BYTES:] == data[HEADER_BYTES:]
+    if keeps_times:
+        assert read_back(returned) == read_back(fetched(transcoded, append.record_count))
+    return True
+
+
 def check_batch(data: bytes) -> bool:
     """The input is a short header and a body. The checksum is added, or nothing would pass it."""
     if len(data) < _SHORT_HEADER.size:
         return False
     attributes, count, timestamp_ms = _SHORT_HEADER.unpack_from(data)
     sent = kafka_batch(data[_SHORT_HEADER.size :], count, timestamp_ms, attributes)
+    check_unchanged(sent, _TIGHT_LIMITS)
+    check_unchanged(sent, keeps_times=False)
     try:
         batch = stored(sent, 1 << 20)
     except KafkaRefused:
@@ -141,6 +187,15 @@ def check_batch(data: bytes) -> bool:
     if not attributes & CODEC_MASK and plain_records(list(records.values())) == sent[HEADER_BYTES:]:
         assert returned[HEADER_BYTES:] == sent[HEADER_BYTES:]
         assert records[0][0] == timestamp_ms
+    return True
+
+
+def check_forged(data: bytes) -> bool:
+    """A client may claim the stored encoding for any bytes, which are then decompressed."""
+    try:
+        RecordBatch.FromString(decompressed(bytes(kafka_append(data, 1, 1).batch)))
+    except BatchRefused:
+        return False
     return True
 
 
@@ -180,8 +235,14 @@ def check_request(data: bytes) -> bool:
 
 def _batch_seeds() -> list[bytes]:
     head = len(_RECORDS), _RECORDS[0][0]
-    forms = compressed_forms(plain_records(_RECORDS)).values()
+    bodies = map(plain_records, (_RECORDS, _ORDINARY_RECORDS))
+    forms = [form for body in bodies for form in compressed_forms(body).values()]
     return [_SHORT_HEADER.pack(codec, *head) + body for codec, body in forms]
+
+
+def _forged_seeds() -> list[bytes]:
+    forms = compressed_forms(plain_records(_RECORDS)).values()
+    return [kafka_batch(body, len(_RECORDS), _RECORDS[0][0], codec) for codec, body in forms]
 
 
 def _record_seeds() -> list[bytes]:
@@ -215,6 +276,7 @@ def _request_seeds() -> list[bytes]:
 
 
 BATCH = FuzzTarget(check_batch, _batch_seeds, words=(b"\xfe" + b"\xff" * 8 + b"\x01", b"quorumq-"))
+FORGED = FuzzTarget(check_forged, _forged_seeds)
 RECORD = FuzzTarget(check_record, _record_seeds, is_protobuf=True)
 REQUEST = FuzzTarget(
     check_request, _request_seeds, words=(b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff")

@@ -39,6 +39,7 @@ TARGETS: dict[str, FuzzTarget] = {
     "sqs-query": sqs.QUERY,
     "sqs-record": sqs.RECORD,
     "kafka-batch": kafka.BATCH,
+    "kafka-forged": kafka.FORGED,
     "kafka-record": kafka.RECORD,
     "kafka-request": kafka.REQUEST,
     "amqp-table": amqp.TABLE,

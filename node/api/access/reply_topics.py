@@ -31,7 +31,7 @@ from node.api.destinations.directory import (
     is_pattern,
     literal_start,
 )
-from node.api.records import WireProtocol
+from node.api.records import REPLY_HEADERS, WireProtocol
 from node.base.records.batches import batch_of
 from node.base.records.compression import decompressed
 from node.base.records.ingest import HEADERS_PER_BATCH_MAX, parse
@@ -47,8 +47,7 @@ from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Header, Record
 
-_REPLY_TO = b"reply-to"
-_JMS_REPLY_TO = b"JMSReplyTo"  # See node/base/filters/jms_fields.py.
+_REPLY_TO, _JMS_REPLY_TO = map(str.encode, REPLY_HEADERS)
 REPLY_NAMES_MAX = 500  # that one rule resolves
 _ADDRESSES_PER_PART = 20
 _LENGTH_MAX = 4 * NAME_BYTES_MAX  # A longer text names nothing.

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cluster import features
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import PRODUCE, denied
 from node.api.auth.namespace_usage import NamespaceUsage
@@ -19,7 +22,7 @@ from node.api.auth.permissions import ANONYMOUS
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.counters import NodeCounters
-from node.base.records.ingest import BatchLimits
+from node.base.records.ingest import BatchLimits, Ingested
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.produce_request import ReceivedProduce
@@ -30,11 +33,13 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.kafka_configs import KafkaLimits
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.metadata.topics.topic_settings import settings_of
+from node.store.replica.local import LocalReplica
 from node.v1 import wire_pb2 as wire
 
 # A token has 63 bits: a MAC, and then the producer id.
 _ID_BITS = 36
 _MAC_BITS = 27
+_PROPOSAL_FAILURES = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
 
 
 class AppendTarget(NamedTuple):
@@ -47,6 +52,7 @@ class AppendTarget(NamedTuple):
     first_offset: int  # This is what the replica on this node knows, or -1.
     uses_append_time: bool
     kafka_limits: KafkaLimits | None
+    takes_ingested: bool  # whether `append` accepts a batch that the caller has validated
 
 
 class SelfFencedSequence(NamedTuple):
@@ -109,24 +115,43 @@ class LogWritingApi:
                 first_offset,
                 settings.uses_append_time,
                 settings.kafka_limits,
+                local is not None and await self._takes_ingested(local, deadline),
             )
+
+    async def _takes_ingested(self, local: LocalReplica, deadline: Deadline) -> bool:
+        """Only the leader does, because another node would have to validate the batch again."""
+        version = features.KAFKA_BATCHES
+        if not local.store.leader_term or self.router.catalog.counters.machine_version < version:
+            return False
+        is_dedicated = local.group is local.raft
+        if is_dedicated and local.store.machine.machine_version < version:
+            # Maintenance would raise a new partition only after its first batches.
+            with suppress(RequestRefused, TimeoutError, *_PROPOSAL_FAILURES):
+                async with asyncio.timeout_at(deadline.at):
+                    await self.router.ensure_machine_version(local, version)
+        return local.store.machine.machine_version >= version
 
     async def append(
         self,
         target: AppendTarget,
-        batch: bytes,
+        batch: bytes | Ingested,
         sequence: SelfFencedSequence | None,
         context: RequestContext,
     ) -> asyncio.Future[wire.ProduceResponse]:
-        """Returns once the batch is queued. The future is done when it is durable or failed."""
+        """Returns once the batch is queued. The future is done when it is durable or failed.
+
+        A batch that the caller has validated may have only headers for which `is_inert_name` holds.
+        """
+        data, ingested = (batch, None) if isinstance(batch, bytes) else (batch[0].batch, batch)
         with AS_REFUSALS, await self.admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(
                 topic=target.topic, topic_id=target.topic_id, partition=target.partition
             )
-            received = ReceivedProduce(request, batch)
+            received = ReceivedProduce(request, data, ingested=ingested)
             if context.authorizer is not None:
                 await self.admission.authorize(ticket, request, PRODUCE)
-                await self.admission.authorize_replies(ticket, target.topic, batch)
+                if ingested is None:
+                    await self.admission.authorize_replies(ticket, target.topic, data)
             transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
                 if transaction is None:

@@ -17,15 +17,8 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
-from node.base.records.ingest import (
-    BYTES_LIMIT,
-    FEATURES,
-    BatchRefused,
-    check_layout,
-    decompress,
-    parse,
-    refuse_unknown,
-)
+from node.base.records.compression import take_record_list
+from node.base.records.ingest import BYTES_LIMIT, BatchRefused, check_layout, parse, refuse_unknown
 from node.base.records.wire_fields import JOINED_BYTES_MIN, field_head
 from node.base.work.steps import Steps
 from node.partition.commands import Reason
@@ -250,14 +243,11 @@ def open_batch(batch: bytes | memoryview) -> wire.OpaqueRecordBatch:
 def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None:
     """Decompresses the body in place and checks the number of records."""
     if opened.HasField("compressed"):
-        body = decompress(opened.compressed, opened.uncompressed_bytes, uncompressed_bytes_max)
+        body = take_record_list(opened, uncompressed_bytes_max)
         try:
             opened.records.MergeFromString(body)
         except DecodeError as error:
             raise BatchRefused(Reason.MALFORMED_BATCH, f"cannot be parsed: {error}") from error
-        opened.codec = 0
-        opened.uncompressed_bytes = 0
-        opened.features &= ~FEATURES["compression"]
     if opened.records.records and len(opened.records.records) != opened.record_count:
         text = f"record_count is {opened.record_count}, there are {len(opened.records.records)}"
         raise BatchRefused(Reason.MALFORMED_BATCH, text)

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 JOINED_BYTES_MIN = 16 << 10  # From this size on, a value is joined to its `field_head`.
 WIRE_TYPE_MASK = 0b111  # A tag is `field_number << 3 | wire_type`.
 LENGTH_DELIMITED = 2
+_KNOWN_HEADS_MAX = 4_096
 
 
 def fields_of(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
@@ -53,6 +54,19 @@ def field_head(number: int, size: int) -> bytes:
         head.append(size & 0x7F | 0x80)
         size >>= 7
     return bytes([*head, size])
+
+
+class FieldHeads(dict[int, bytes]):
+    """Maps the size of a value to its `field_head`, and remembers those of small values."""
+
+    def __init__(self, number: int) -> None:
+        self._number = number
+
+    def __missing__(self, size: int) -> bytes:
+        head = field_head(self._number, size)
+        if size < _KNOWN_HEADS_MAX:
+            self[size] = head
+        return head
 
 
 def split_field(data: memoryview, number: int) -> tuple[memoryview, memoryview]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from node.base.records.ingest import Ingested
 from node.base.records.wire_fields import fields_of
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
@@ -31,6 +32,7 @@ class ReceivedProduce(NamedTuple):
     request: wire.ProduceRequest
     batch: bytes | memoryview | None
     leader_term: int = 0
+    ingested: Ingested | None = None  # set if an adapter on this node has validated the batch
 
 
 def received_call(data: bytes) -> ReceivedProduce:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-from node.base.records.compression import COMPRESSED, decompressed
+from node.base.records.compression import COMPRESSED, as_sent, decompressed, is_sent_as_stored
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
 from node.base.work.steps import Steps
@@ -162,7 +162,7 @@ class ProducedBatch:
             # This runs for every batch in flight when a leader is lost, so it divides nothing.
             try:
                 limits = settings_of(self.topic).limits
-                whole, dedup_ids = ingest(self.batch, limits, has_producer=False)
+                whole, dedup_ids = self.ingested or ingest(self.batch, limits, has_producer=False)
                 self._check_ids(whole, dedup_ids)
                 self._is_repeatable = bool(dedup_ids) and all(dedup_ids)
             except BatchRefused:
@@ -175,6 +175,13 @@ class ProducedBatch:
                 commands.Reason.BAD_REQUEST, "expected_next_offset with several dedup ids"
             )
 
+    def _as_forwarded(self) -> bytes:
+        """Returns the batch in an encoding that a client could send, as the leader expects it."""
+        batch = bytes(self.batch)
+        if self.ingested is None or is_sent_as_stored(self.ingested[0].features, accepts_zstd=True):
+            return batch
+        return as_sent(batch, accepts_zstd=True)
+
     def request(self, leader_term: int) -> forward.ForwardedProduce:
         """Returns the request that forwards the batch to its leader, which accepts it only if it
         leads in that term."""
@@ -183,7 +190,7 @@ class ProducedBatch:
         request.topic = self.topic.name
         request.topic_id = self.topic.topic_id
         request.partition = self.partition
-        request.batch = bytes(self.batch)
+        request.batch = self._as_forwarded()
         if self.expected_next_offset is not None:
             request.expected_next_offset = self.expected_next_offset
         if self.partition_epoch:

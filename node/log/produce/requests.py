@@ -98,7 +98,7 @@ class RequestResolver:
         begun_at: float,
     ) -> list[ProducedBatch]:
         """Returns one batch for each partition of the request. Raises RequestRefused."""
-        request, batch, leader_term = received
+        request, batch, leader_term, ingested = received
         if batch is None:
             raise bad_request("batch", "is required")
         check_request(request)
@@ -116,6 +116,7 @@ class RequestResolver:
                 begun_at=begun_at,
                 request_id=request.request_id,
                 leader_term=leader_term,
+                ingested=ingested,
             )
             if request.HasField("producer"):
                 producer = request.producer

@@ -186,7 +186,8 @@ class UnaryProduce:
 
 def _single_record(received: ReceivedProduce) -> tuple[bytes, Record] | None:
     """Returns the record, serialized and parsed, if the request has nothing else to store."""
-    request, batch, _ = received
+    request = received.request
+    batch = received.batch
     if batch is None or len(batch) > SHARED_BYTES_MAX or batch[:3] != _ONE_RECORD:
         return None
     if request.HasField("producer") or request.HasField("expected_next_offset"):

@@ -25,7 +25,7 @@ from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
 from node.log.read.local import TURN_BYTES, Cursor, LocalSource, check_cached, local_voter
 from node.log.read.offsets import Offsets
-from node.log.read.request import MESSAGE_BYTES_MAX
+from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits
 from node.log.read.service import ReadService
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import Topic
@@ -48,6 +48,7 @@ _CONFIRMATIONS_MAX = 20_000
 _ROWS_MAX = 1_000
 # A fetch reads offloaded records of so many partitions. More would evict each other's blocks.
 _OFFLOADED_MAX = 4
+_AS_STORED = ReceiveLimits(MESSAGE_BYTES_MAX, accepts_zstd=True, accepts_any_encoding=True)
 
 
 @dataclass(slots=True, eq=False)
@@ -162,7 +163,7 @@ class FetchService:
     async def read(
         self, fetched: FetchedPartition, call: Call, bytes_max: int
     ) -> list[wire.Delivery]:
-        """Returns the next uncompressed batches, about one turn or `bytes_max` of them.
+        """Returns the next batches in any encoding, about one turn or `bytes_max` of them.
 
         It advances the offset unless nothing more can be read for now. Raises RequestRefused.
         """
@@ -369,7 +370,7 @@ class FetchService:
         try:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, fetched.offset, bytes_max)
-            source = LocalSource(cursor, local, fetched.topic.topic_id)
+            source = LocalSource(cursor, local, fetched.topic.topic_id, _AS_STORED)
             responses = source.take()
         except NotCached:
             return []  # The next fetch waits for it.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.background.timing import backoff_s
 from node.base.records.batches import pieces
-from node.base.records.compression import COMPRESSED, decompressed
+from node.base.records.compression import as_sent, decompressed_bytes
 from node.base.records.sparse import is_dense, offset_deltas_of, surviving
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.partition.commands import ADDRESSED
@@ -102,11 +102,11 @@ class LocalSource:
             for row in self.local.store.live_rows(begin) if begin < end else ():
                 if row.base_offset >= end or (size and size + row_bytes(row) > TURN_BYTES):
                     break
-                batch = self._batch(row)
+                batch, work_bytes = self._batch(row)
                 first = max(position, row.base_offset)
                 position = min(row.next_offset, end)
                 # The fixed cost keeps thousands of small batches from stalling the node.
-                size += _ENVELOPE_BYTES + len(batch)
+                size += _ENVELOPE_BYTES + work_bytes
                 if not row_features(row) & ADDRESSED or self._is_addressee(row):
                     responses += self._responses(row, batch, first, position)
         except (CorruptEntry, CorruptRow):
@@ -129,12 +129,13 @@ class LocalSource:
         stored_id = Columns.FromString(row_columns(row)).subscription_id
         return self.local.store.machine.mirror.addressee(stored_id) == self.cursor.addressee
 
-    def _batch(self, row: RecordRow) -> bytes:
-        """Returns the batch as it is sent, which may be thousands of times its stored size."""
+    def _batch(self, row: RecordRow) -> tuple[bytes, int]:
+        """Returns the batch as it is sent, and the bytes that this has processed, which may be
+        thousands of times its stored size."""
         batch = self.local.store.batch(row)
-        if row_features(row) & COMPRESSED and not self._limits.accepts_zstd:
-            return decompressed(batch)
-        return batch
+        if self._limits.needs_conversion(row_features(row)):
+            return as_sent(batch, accepts_zstd=self._limits.accepts_zstd), decompressed_bytes(batch)
+        return batch, len(batch)
 
     def _responses(
         self, row: RecordRow, batch: bytes, first: int, end: int

@@ -1,7 +1,7 @@
 """Serves Fetch. There are no fetch sessions, so every request names all its partitions.
 
-A request first waits until its partitions have enough records. It then reads and transcodes as many
-as fit into the response. A client that names its rack may be redirected to a replica there.
+A request first waits until its partitions have enough records. It then reads as many batches as
+fit into the response. A client that names its rack may be redirected to a replica there.
 
 A connection keeps the answers of its *quiet* partitions, which had no records and have not changed
 since. Only the others are looked up, awaited and encoded.
@@ -24,19 +24,25 @@ from node.api.auth.quotas import Traffic
 from node.api.records import offsets_and_size
 from node.api.topics.log_reading import FetchedPartition, QuietPartitions
 from node.base.background.weak import ignore
+from node.base.records.compression import decompressed
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
-from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker
+from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker, unchanged_parts
 from node.protocols.kafka.errors import KafkaCode, code_of
-from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response, encode_row
+from node.protocols.kafka.fetch_response import (
+    FetchAnswer,
+    Parts,
+    encode_fetch_response,
+    encode_row,
+)
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.read_replicas import ReadReplicas
 from node.protocols.kafka.routes import KafkaCall, KafkaModule, KafkaRoute
 from node.v1 import wire_pb2 as wire
 
-# A response has at most this many bytes of records before compression, plus one batch.
+# A response has at most this many bytes, plus one batch. Transcoded records count uncompressed.
 RESPONSE_BYTES_MAX = 4 << 20
 _TIGHT_BYTES_MAX = 256 << 10  # replaces RESPONSE_BYTES_MAX while the node is short of memory
 # Filling a response can take several times the size of a stored batch.
@@ -149,7 +155,7 @@ class KafkaFetch(KafkaModule):
     def start_draining(self) -> None:
         self._is_draining = True
 
-    async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
+    async def _fetch(self, call: KafkaCall, request: Any) -> Parts:
         if request.session_epoch not in (-1, 0):  # Only these two mean a full request.
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
             steps = encode_fetch_response(call.version, call.throttle_ms(), code, [])
@@ -221,7 +227,7 @@ class KafkaFetch(KafkaModule):
         request = fetch.request
         partitions = fetch.active.values()
         elsewhere = fetch.elsewhere
-        batches: dict[FetchedPartition, list[bytes]] = {}
+        batches: dict[FetchedPartition, Parts] = {}
         served = (
             partition
             for partition in partitions
@@ -296,11 +302,10 @@ class KafkaFetch(KafkaModule):
 
     async def _fill(
         self, call: KafkaCall, partition: FetchedPartition, bytes_max: int, budget: _ResponseBudget
-    ) -> list[bytes]:
+    ) -> Parts:
         """Returns the encoded batches of one partition that fit, and advances its offset."""
-        batches: list[bytes] = []
+        batches: Parts = []
         start = partition.offset
-        allows_zstd = call.version >= _FIRST_ZSTD_VERSION
         while (
             partition.refused is None
             and partition.offset < partition.readable_end
@@ -315,14 +320,15 @@ class KafkaFetch(KafkaModule):
                 partition.refused = refused
                 break
             for delivery in deliveries:
-                offsets, stored_bytes = offsets_and_size(delivery)
-                encoded = await self._encoded.of(delivery, stored_bytes, allows_zstd=allows_zstd)
+                if not budget.allows(bytes_max):
+                    return batches
+                encoded, record_count, stored_bytes = await self._encode(delivery, call.version)
                 size = sum(map(len, encoded))
                 await budget.count_work(max(size, stored_bytes))
                 if size > min(bytes_max, budget.bytes) and not budget.is_empty:
                     return batches
                 batches += encoded
-                self._log.count_sent(len(offsets), stored_bytes, size, call.context)
+                self._log.count_sent(record_count, stored_bytes, size, call.context)
                 bytes_max -= size
                 budget.bytes -= size
                 budget.is_empty = False
@@ -334,6 +340,19 @@ class KafkaFetch(KafkaModule):
         if not batches and partition.refused is None and partition.offset > start:
             return [gap_marker(partition.offset)]
         return batches
+
+    async def _encode(self, delivery: wire.Delivery, version: int) -> tuple[Parts, int, int]:
+        """Returns a delivery as Kafka batches, its number of records and the bytes processed."""
+        allows_zstd = version >= _FIRST_ZSTD_VERSION
+        batch = delivery.batch
+        if parts := unchanged_parts(delivery, batch, allows_zstd=allows_zstd):
+            return parts, delivery.next_offset - delivery.base_offset, len(batch)
+        if (plain := decompressed(batch)) is not batch:
+            delivery.batch = plain
+        del batch, plain  # Encoding pauses, and has a copy of its own.
+        offsets, size = offsets_and_size(delivery)
+        encoded = await self._encoded.of(delivery, size, allows_zstd=allows_zstd)
+        return [*encoded], len(offsets), size
 
 
 def _fetched_partition(name: str, wanted: Any, is_committed: bool) -> FetchedPartition:
@@ -358,7 +377,7 @@ def _is_unavailable(partition: FetchedPartition) -> bool:
 
 
 def _answer(
-    call: KafkaCall, partition: FetchedPartition, batches: list[bytes], replica: int
+    call: KafkaCall, partition: FetchedPartition, batches: Parts, replica: int
 ) -> FetchAnswer:
     """Records that were read before a refusal are sent. The next fetch meets the refusal again."""
     if partition.refused is None or batches:

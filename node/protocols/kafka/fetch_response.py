@@ -19,6 +19,8 @@ _PARTITION = struct.Struct(">ihqq")
 _JOINED_BYTES_MAX = 16 << 10
 _QUICK_ROWS = 1_000  # Each topic or partition beyond these is a step, so that others can run.
 
+Parts = list[bytes | memoryview]
+
 
 class FetchAnswer(NamedTuple):
     """Holds the result for one partition."""
@@ -28,7 +30,7 @@ class FetchAnswer(NamedTuple):
     first_offset: int
     end_offset: int
     stable_offset: int
-    batches: list[bytes]
+    batches: Parts
     read_replica: int = -1
 
 
@@ -37,7 +39,7 @@ def encode_fetch_response(
     throttle_ms: int,
     code: KafkaCode,
     topics: Sequence[tuple[str, Sequence[FetchAnswer | bytes]]],
-) -> Steps[list[bytes]]:
+) -> Steps[Parts]:
     """Encodes a response of versions 4 to 12 as a list of parts, without copying large batches.
 
     An answer without batches may be given as the result of `encode_row`.
@@ -45,7 +47,7 @@ def encode_fetch_response(
     is_flexible = version >= _FIRST_FLEXIBLE_VERSION
     length = _compact_length if is_flexible else _length
     no_tags = b"\0" if is_flexible else b""
-    parts: list[bytes] = []
+    parts: Parts = []
     rows = 0
     buffer = bytearray(throttle_ms.to_bytes(4))
     if version >= _FIRST_SESSION_VERSION:

@@ -1,8 +1,9 @@
 """Serves Produce.
 
 The requests of a connection overlap, and pass through two phases, each in their order of arrival.
-First every batch is checked, transcoded and queued for its partition. Then the outcomes are
-collected. Decompression can inflate a batch, so it first reserves memory from `inflations`.
+First every batch is checked, transcoded if necessary, and queued for its partition. Then the
+outcomes are collected. Decompression can inflate a batch, so it first reserves memory from
+`inflations`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from kafka.protocol.producer import ProduceRequest, ProduceResponse
 from node.api.auth.quotas import Traffic
 from node.api.topics.log_writing import AppendTarget, SelfFencedSequence
 from node.api.transactions.fenced import ProducerEpoch
+from node.base.records.kafka_codecs import KafkaCodec
 from node.base.rpc.call import HOLD_S
 from node.base.rpc.errors import RequestRefused
 from node.base.work.pace import pause_if_due
@@ -32,7 +34,6 @@ from node.protocols.kafka.batches.batch_format import (
     KafkaBatchHeader,
     parse_header,
 )
-from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.produce_order import PartitionKey, ProduceOrder, is_gap
@@ -75,7 +76,7 @@ class _PendingBatch:
     key: PartitionKey  # Kafka's name of the topic, and the partition
     sequence: SelfFencedSequence | None = None  # None unless the producer is idempotent
     target: AppendTarget | None = None
-    data: bytes = b""  # A resend transcodes it again, because the result may be far larger.
+    data: bytes = b""  # A resend decodes it again, because the result may be far larger.
     answered: asyncio.Future[wire.ProduceResponse] | None = None  # None if it was never queued
     base_offset: int = -1
     append_time_ms: int = -1
@@ -255,7 +256,7 @@ class KafkaProduce(KafkaModule):
         header: KafkaBatchHeader,
         sequence: SelfFencedSequence | None,
     ) -> asyncio.Future[wire.ProduceResponse]:
-        """Transcodes and queues a batch, and returns the future of its outcome. A batch that has
+        """Decodes and queues a batch, and returns the future of its outcome. A batch that has
         grown keeps its reservation of memory until its partition's budget counts it."""
         target = pending.target
         user = call.context.principal.name
@@ -263,11 +264,12 @@ class KafkaProduce(KafkaModule):
         may_be_large = header.attributes & CODEC_MASK or len(data) > LARGE_BODY_BYTES
         async with self._inflations.reserved(user) if may_be_large else nullcontext():
             decoder = self._decoder(data, header, target)
-            for size in decoder.steps(target.limits.batch_bytes_max):
+            unchanged_within = target.limits if target.takes_ingested else None
+            for size in decoder.steps(target.limits.batch_bytes_max, unchanged_within):
                 await self._yield_after(size)
-            batch = decoder.batch
+            batch = decoder.unchanged or decoder.batch
+            has_grown = len(decoder.batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data))
             del decoder
-            has_grown = len(batch) > max(LARGE_BODY_BYTES, _GROWTH_MAX * len(data))
             if has_grown:  # Unlike the call below, this one holds the reservation.
                 return await self._log.append(target, batch, sequence, call.context)
         return await self._log.append(target, batch, sequence, call.context)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from cluster import features
+from node.base.records.kafka_batches import KAFKA_ENCODED
 from node.partition import commands as c
 from node.partition.accounts.account import Cause
 from node.partition.cleanup.holes import Hole
@@ -153,6 +154,8 @@ def encode_append(append: c.Append, *, omits_batch: bool = False) -> bytes:
     if append.kept is not None:
         body.kept = bytes_of(append.kept)
         message.machine_version = features.MIRRORS
+    if append.features & KAFKA_ENCODED:
+        message.machine_version = features.KAFKA_BATCHES
     if stamp.ahead_ms:
         _date_ahead(message, stamp)
     header = message.SerializeToString()

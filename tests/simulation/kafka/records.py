@@ -7,15 +7,17 @@ from kafka.protocol.producer import InitProducerIdRequest, ProduceRequest
 
 from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
 from node.protocols.kafka.errors import KafkaCode
-from tests.fuzz.kafka import plain_records, read_back
+from tests.fuzz.kafka import compressed_forms, plain_records, read_back
 
 TOPIC = "orders"
 
 
-def batch_of(*values, producer=(-1, -1, -1), key=None):
-    """`producer` holds an id, an epoch and the first sequence number."""
-    header = KafkaBatchHeader(0, len(values) - 1, 1_000, 1_000, *producer, len(values))
-    return framed(0, header, plain_records([(1_000, key, value, []) for value in values]))
+def batch_of(*values, producer=(-1, -1, -1), key=None, headers=(), form=None):
+    """`producer` holds an id, an epoch and the first sequence number. `form` names a codec."""
+    body = plain_records([(1_000, key, value, list(headers)) for value in values])
+    codec, body = compressed_forms(body)[form] if form else (0, body)
+    header = KafkaBatchHeader(codec, len(values) - 1, 1_000, 1_000, *producer, len(values))
+    return framed(0, header, body)
 
 
 async def new_producer(client):

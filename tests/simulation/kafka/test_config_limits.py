@@ -5,8 +5,8 @@ import gzip
 
 import pytest
 
+from node.base.records.kafka_codecs import KafkaCodec
 from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
-from node.protocols.kafka.batches.decompression import KafkaCodec
 from tests.fuzz.kafka import plain_records
 from tests.simulation.kafka.admin import SET, alter
 from tests.simulation.kafka.harness import with_kafka

@@ -8,9 +8,9 @@ import zstandard
 from kafka.protocol.admin import DeleteTopicsRequest
 
 from node.api.topics.log_writing import LogWritingApi
+from node.base.records.kafka_codecs import KafkaCodec
 from node.protocols.connection.budget import USER_INFLATIONS_MAX
 from node.protocols.kafka.batches.batch_format import HEADER_BYTES, framed, parse_header
-from node.protocols.kafka.batches.decompression import KafkaCodec
 from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.records import (
     TOPIC,

@@ -6,8 +6,8 @@ import gzip
 import pytest
 from kafka.protocol.producer import ProduceRequest
 
+from node.base.records.kafka_codecs import KafkaCodec
 from node.protocols.kafka.batches.batch_format import KafkaBatchHeader, framed
-from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode as Code
 from node.protocols.kafka.produce import RECORD_ERRORS_MAX
 from tests.conformance.delivery_backends import ClusterBackend

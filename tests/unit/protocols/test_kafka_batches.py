@@ -9,12 +9,12 @@ from kafka.record.memory_records import MemoryRecords
 
 from node.api.records import encode_batch
 from node.base.records.compression import decompressed
-from node.base.records.ingest import ingest
-from node.protocols.kafka.batches import batch_decoder
+from node.base.records.ingest import BatchRefused, ingest
+from node.base.records.kafka_batches import READER_GUARD
+from node.base.records.kafka_codecs import decompress
 from node.protocols.kafka.batches.batch_decoder import CHUNK_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batches.batch_encoder import STEP_ITEMS, encode_steps, gap_marker
 from node.protocols.kafka.batches.batch_format import parse_header
-from node.protocols.kafka.batches.decompression import decompress
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.v1.wire_pb2 import Delivery
 from quorumq.v1 import records_pb2 as pb
@@ -153,7 +153,7 @@ def test_a_malformed_record_is_refused(record):
 
 @pytest.mark.parametrize("end", [b"\x80", b"\1\1\2", b"\1\1\4\0", b"\1\1\4\0\1"])
 def test_the_compiled_reader_stops_in_the_guard(end):
-    assert len(batch_decoder._GUARD) >= 20
+    assert len(READER_GUARD) >= 20
     with pytest.raises(KafkaRefused, match="Out of double range"):
         stored(kafka_batch(b"\x20\0\0\0" + end, 1))
 
@@ -211,14 +211,14 @@ def test_decompression_takes_steps_and_ends_at_its_limit(form):
     parts = list(decompress(codec, memoryview(data), len(body)))
     assert b"".join(parts) == body
     assert len(parts) > 2 or form in ("none", "raw snappy", "lz4")
-    with pytest.raises(KafkaRefused, match="exceeds"):
+    with pytest.raises(BatchRefused, match="exceeds"):
         list(decompress(codec, memoryview(data), len(body) - 1))
 
 
 @pytest.mark.parametrize("form", ["gzip", "lz4", "zstd"])
 def test_endless_empty_frames_are_refused(form):
     codec, frame = compressed_forms(b"")[form]
-    with pytest.raises(KafkaRefused, match="too many"):
+    with pytest.raises(BatchRefused, match="too many"):
         list(decompress(codec, memoryview(frame * 100_000), 1 << 20))
 
 

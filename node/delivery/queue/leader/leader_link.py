@@ -34,7 +34,7 @@ from node.log.read.request import record_skipped
 from node.partition.offset_bits import first_bit, inclusive_ranges
 from node.partition.queues.rows import Lease, SessionPresence
 from node.store.replica.local import LocalReplica
-from node.store.replica.rows import row_bytes
+from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import consume_pb2 as pb
 
@@ -48,6 +48,7 @@ _BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
 _SENDING_ITERATIONS = 3
 # Such records wait for the work budget, since one entry can lease a copy to a hundred consumers.
 _PACED_RECORD_BYTES = 256 << 10
+_PACED_CONVERSION_RECORDS = 200  # So does a batch of this many records that has to be converted.
 
 
 class LeaderLink:
@@ -320,7 +321,12 @@ class AttachedPartition:
             if stored is None:
                 return None  # trimmed
             size = row_bytes(stored)
-            if size >= _PACED_RECORD_BYTES * stored.record_count and not has_budget:
+            count = stored.record_count
+            is_converted = (
+                count >= _PACED_CONVERSION_RECORDS
+                and self.consumer.limits.needs_conversion(row_features(stored))
+            )
+            if (size >= _PACED_RECORD_BYTES * count or is_converted) and not has_budget:
                 return partial(self._deliver_paced, lease_id, handle, size)
             response = self._delivery(lease_id, lease, stored)
         except (CorruptEntry, CorruptRow) as error:

@@ -1,22 +1,21 @@
 """Measures and cuts stored batches as they are sent to a consumer.
 
-If the consumer does not accept zstd, the stored size says nothing: 70 bytes may become a megabyte.
+If a batch has to be converted, the stored size says nothing: 70 bytes may become a megabyte.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
-from node.base.records.compression import COMPRESSED, decompressed
-from node.base.records.ingest import parse
+from node.base.records.compression import as_sent, decompressed_bytes
 from node.delivery.queue.scheduling.batch_reader import BatchReader
 from node.log.read.request import ReceiveLimits
 from node.partition.queues.rows import Lease
 from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
-from node.v1 import wire_pb2 as wire
 
 # An update of a queue reads this much, and finishes the batch that exceeds it.
 READ_BYTES_MAX = 1 << 20
@@ -46,9 +45,16 @@ class BatchSizes:
         self.read_bytes += self._reader.load(stored) // _COPY_DIVISOR
 
     def whole(self, stored: RecordRow, limits: ReceiveLimits) -> int:
-        """Returns the size of the batch as this consumer receives it."""
-        if limits.accepts_zstd or not row_features(stored) & COMPRESSED:
+        """Returns the size of the batch as this consumer receives it, or an upper bound."""
+        if not limits.needs_conversion(row_features(stored)):
             return row_bytes(stored)
+        size = self._decompressed_bytes(stored)
+        if limits.accepts_zstd and not fits_whole(size, stored.record_count, limits):
+            self.read_bytes += size
+            return len(as_sent(self._reader.batch(stored), accepts_zstd=True))
+        return size
+
+    def _decompressed_bytes(self, stored: RecordRow) -> int:
         size = self._decompressed.get(stored.base_offset)
         if size is None:
             size = decompressed_bytes(self._reader.batch(stored))
@@ -78,12 +84,6 @@ class BatchSizes:
         return count
 
 
-def decompressed_bytes(batch: bytes | memoryview) -> int:
-    """Returns the uncompressed size of a compressed batch, without decompressing it."""
-    envelope = parse(wire.OpaqueRecordBatch, batch)
-    return len(batch) - len(envelope.compressed) + envelope.uncompressed_bytes
-
-
 def fits_whole(size: int, record_count: int, limits: ReceiveLimits) -> bool:
     """Returns whether a batch that is sent as `size` bytes fits into one message."""
     size += record_count * limits.receipt_bytes
@@ -108,8 +108,8 @@ def leased_batch(
     base_offset = row.base_offset
     is_whole = 2 * lease.bits.bit_count() >= row.record_count
     batch = reader.batch(row) if is_whole else b""
-    if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
-        batch = decompressed(batch)
+    if is_whole and limits.needs_conversion(row_features(row)):
+        batch = reader.budget.measure(partial(as_sent, batch, accepts_zstd=limits.accepts_zstd))
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
         spans = [range(first - base_offset, last + 1 - base_offset) for first, last in ranges]
         batch = reader.select(row, spans[0] if len(spans) == 1 else list(chain(*spans)))

@@ -26,12 +26,12 @@ from itertools import groupby, islice, starmap
 from operator import itemgetter
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
-from node.base.records.compression import COMPRESSED
+from node.base.records.compression import COMPRESSED, decompressed_bytes, is_sent_as_stored
 from node.base.work.budget import TURN_BYTES
 from node.delivery.queue.scheduling.attached import AttachedConsumer
 from node.delivery.queue.scheduling.backlog import BacklogIndex
 from node.delivery.queue.scheduling.batch_reader import BatchReader
-from node.delivery.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
+from node.delivery.queue.scheduling.batch_sizes import BatchSizes
 from node.delivery.queue.scheduling.classification import (
     KEYED_RECORDS_MAX,
     examines_records,
@@ -434,10 +434,13 @@ class LeaseScheduler:
         appends = self._appends
         budget = self._reader.budget
         appends.prune(self._store.machine.applied_index, index)
-        size: int | None = len(append.batch)
+        size = len(append.batch)
+        if not is_sent_as_stored(append.features, accepts_zstd=True):
+            size = decompressed_bytes(append.batch)
+        plain_size: int | None = size
         if append.features & COMPRESSED:
-            size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
-        proposed = ProposedAppend(index, append.record_count, len(append.batch), terms, size)
+            plain_size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
+        proposed = ProposedAppend(index, append.record_count, size, terms, plain_size)
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
             leases = self._lease_builder(consumers, index, append.record_count)

@@ -4,12 +4,14 @@ Records are parsed by aiokafka's compiled reader, which trusts its input. It the
 uncompressed chunks of bounded size, under a header that is built here, and followed by a guard.
 
 A chunk has whole records of at most CHUNK_BYTES, or one larger record. A batch is
-decompressed, cut into chunks, and each record is then encoded as a protobuf `Record`.
+decompressed and cut into chunks. If batch_check.py accepts them, it is stored as it arrived.
+Otherwise each record is encoded as a protobuf `Record`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -25,10 +27,24 @@ from node.api.records import (
     NUMBER_MAX,
     RECORDS_MAX,
     BatchLimits,
+    Ingested,
     is_ordinary_name,
 )
+from node.base.records.compression import ZSTD_LEVEL
+from node.base.records.ingest import BatchRefused
+from node.base.records.kafka_batches import (
+    HEADER_HEADS,
+    ITEMS_MAX,
+    KEY_HEADS,
+    LIST_BYTES_MAX,
+    READER_GUARD,
+    VALUE_HEADS,
+)
+from node.base.records.kafka_codecs import decompress, is_portable
 from node.base.records.wire_fields import field_head
+from node.base.rpc.errors import refused_of
 from node.protocols.kafka.batches import batch_format
+from node.protocols.kafka.batches.batch_check import UnchangedBatchCheck
 from node.protocols.kafka.batches.batch_format import (
     HEADER_BYTES,
     NO_TIMESTAMP,
@@ -36,28 +52,26 @@ from node.protocols.kafka.batches.batch_format import (
     invalid,
     varint,
 )
-from node.protocols.kafka.batches.decompression import decompress
 from node.protocols.kafka.batches.record_details import (
     KAFKA_HEADERS_MAX,
     KafkaHeader,
     detailed_record,
     with_batch_codec,
 )
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
 CHUNK_BYTES = 256 << 10
 # A step ends after this many records or headers, each of which takes as long as this many bytes.
 _STEP_ITEMS = 4_000
 _ITEM_BYTES = 32
-# The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
-# These bytes follow the buffer, and make such a varint invalid.
-_GUARD = b"\xff" * 32
+# A length near 2^63 overflows the reader's check, and then fails to be allocated.
+_READER_ERRORS = (CorruptRecordException, OverflowError, MemoryError)
 # A Kafka record can be this much larger than the stored one.
 _OVERHEAD_BYTES_MAX = 16
 _VARINT_BITS_MAX = 70
-_ZSTD_LEVEL = 1
-_CACHED_PREFIXES = 4_096
+_CACHED_NAMES = 4_096
+_KEY_TAG = b"\x0a"  # A key is the first field of a record.
 _SHORT_BYTES = 512
 _CACHED_NAME_LENGTH_MAX = 200
 _ANY_HEADER = KafkaBatchHeader(0, 0, 0, 0, record_count=1)  # passes the checks of a produced batch
@@ -99,7 +113,9 @@ class KafkaBatchDecoder:
         """`header` must come from `parse_header(data)`, which checks size and checksum. Without
         `keeps_times`, the records get no timestamps, so that all readers see their append time."""
         _check_header(header)
-        self.batch = b""  # This is the result of `steps`. It is compressed if the input was.
+        # One of these is the result of `steps`.
+        self.unchanged: Ingested | None = None
+        self.batch = b""  # It is compressed if the input was.
         self._data = data
         self._keeps_times = keeps_times
         self._bounds = bounds
@@ -109,9 +125,16 @@ class KafkaBatchDecoder:
         self._record_count = 0
         self._header_count = 0
 
-    def steps(self, bytes_max: int) -> Iterator[int]:
-        """Yields the cost of each step, as the bytes of ordinary records that take as long."""
+    def steps(self, bytes_max: int, unchanged_within: BatchLimits | None = None) -> Iterator[int]:
+        """Yields the cost of each step, as the bytes of ordinary records that take as long. Without
+        the topic's limits in `unchanged_within`, the batch is always transcoded."""
         yield from self.decompression(bytes_max)
+        if unchanged_within is not None:
+            # Transcoding finds any fault again, and reports the first.
+            with suppress(KafkaRefused, UnicodeDecodeError, *_READER_ERRORS):
+                self.unchanged = yield from self._check_unchanged(unchanged_within)
+            if self.unchanged is not None:
+                return
         encoded: list[bytes] = []
         for chunk, count in _chunks(self._body, self._header.record_count):
             for part in self._transcode(chunk, count):
@@ -123,15 +146,42 @@ class KafkaBatchDecoder:
 
     def decompression(self, bytes_max: int) -> Iterator[int]:
         """Yields the first of the `steps`, which must also precede `examine`."""
+        codec = self._header.attributes & batch_format.CODEC_MASK
+        bytes_max += _OVERHEAD_BYTES_MAX * self._header.record_count
         parts = []
-        for part in decompress(
-            self._header.attributes & batch_format.CODEC_MASK,
-            memoryview(self._data)[HEADER_BYTES:],
-            bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
-        ):
-            parts.append(part)
-            yield len(part) // 4 or CHUNK_BYTES
+        try:
+            for part in decompress(codec, memoryview(self._data)[HEADER_BYTES:], bytes_max):
+                parts.append(part)
+                yield len(part) // 4 or CHUNK_BYTES
+        except BatchRefused as refused:
+            raise KafkaRefused(code_of(refused_of(refused)), refused.message) from refused
         self._body = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
+
+    def _check_unchanged(self, limits: BatchLimits) -> Generator[int, None, Ingested | None]:
+        """Returns the command that stores the batch as it arrived, if that is possible."""
+        header = self._header
+        body = self._body
+        codec = header.attributes & batch_format.CODEC_MASK
+        if header.record_count > ITEMS_MAX or max(len(body), len(self._data)) > LIST_BYTES_MAX:
+            return None
+        if not is_portable(codec, memoryview(self._data)[HEADER_BYTES:], len(body)):
+            return None
+        check = UnchangedBatchCheck(header, len(body), limits)
+        for chunk, count in _chunks(body, header.record_count):
+            items_before = check.item_count
+            if not check.add(_reader(self._guarded(chunk, count))):
+                yield len(chunk)
+                return None
+            yield (len(chunk) + _ITEM_BYTES * (check.item_count - items_before)) // 2
+        record_bytes_max = (limits.when_compressed() if codec else limits).record_bytes_max
+        if self._bounds is not None and codec:
+            record_bytes_max = min(record_bytes_max, self._bounds.decompressed_bytes_max)
+        if self._bounds is not None and self._keeps_times:
+            self._bounds.check_time(check.earliest_ms)
+            self._bounds.check_time(check.latest_ms)
+        return check.result(
+            self._data, record_bytes_max=record_bytes_max, keeps_times=self._keeps_times
+        )
 
     def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
         """Decodes each record of a refused batch alone, instead of `steps`. Yields its size and
@@ -159,7 +209,7 @@ class KafkaBatchDecoder:
             _check_large_record(data)
         (encoded,) = OpaqueRecordList.FromString(b"".join(self._transcode(data, 1))).records
         size = len(encoded)
-        if limits.requires_keys and not encoded.startswith(_KEY.tag):  # A key is the first field.
+        if limits.requires_keys and not encoded.startswith(_KEY_TAG):
             raise invalid("a record has no key, which a compacted topic requires")
         if size > limits.record_bytes_max:
             text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
@@ -176,17 +226,19 @@ class KafkaBatchDecoder:
 
     def _chunk_steps(self, chunk: memoryview, count: int) -> Iterator[list[bytes]]:
         """Yields the serialized records of each step."""
+        return self._read_guarded([self._guarded(chunk, count)], is_large=len(chunk) > CHUNK_BYTES)
+
+    def _guarded(self, chunk: memoryview, count: int) -> bytes:
+        """Returns an uncompressed batch of these records that ends with `READER_GUARD`."""
         attributes = self._header.attributes & batch_format.LOG_APPEND_TIME
         header = self._header._replace(attributes=attributes, record_count=count)
-        guarded = b"".join((batch_format.bare_header(header), chunk, _GUARD))
-        return self._read_guarded([guarded], is_large=len(chunk) > CHUNK_BYTES)
+        return b"".join((batch_format.bare_header(header), chunk, READER_GUARD))
 
     def _read_guarded(self, guarded: Iterable[bytes], *, is_large: bool) -> Iterator[list[bytes]]:
-        """Yields the serialized records of uncompressed batches that each end with `_GUARD`."""
+        """Yields the serialized records of uncompressed batches that each end with the guard."""
         try:
-            readers = (DefaultRecordBatch(memoryview(batch)[: -len(_GUARD)]) for batch in guarded)
             # A reader starts again after its end, which `chain` prevents.
-            records = enumerate(chain.from_iterable(readers), self._record_count)
+            records = enumerate(chain.from_iterable(map(_reader, guarded)), self._record_count)
             # Each stage copies a large record, so empty steps let the caller pause in between.
             pause: list[list[bytes]] = [[]] if is_large else []
             yield from pause
@@ -197,8 +249,7 @@ class KafkaBatchDecoder:
                     break
         except UnicodeDecodeError as error:
             raise invalid("a header name is not UTF-8") from error
-        # A length near 2^63 overflows the reader's check, and then fails to be allocated.
-        except (CorruptRecordException, OverflowError, MemoryError) as error:
+        except _READER_ERRORS as error:
             raise invalid(f"a record is malformed: {error}") from error
 
     def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
@@ -228,9 +279,9 @@ class KafkaBatchDecoder:
             value = record.value
             if value is not None:
                 size = len(value)
-                prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
+                prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else VALUE_HEADS[size]
                 rest = prefix + value + rest
-            encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
+            encoded.append(rest if key is None else KEY_HEADS[len(key)] + key + rest)
             if is_full:
                 break
         if self._bounds is not None and self._header.attributes & batch_format.CODEC_MASK:
@@ -254,8 +305,8 @@ class KafkaBatchDecoder:
                 if len(name) > _CACHED_NAME_LENGTH_MAX or not (field := _name_field(name)):
                     break
                 if value is not None:
-                    field += _VALUE[len(value)] + value
-                parts += _HEADER[len(field)], field
+                    field += VALUE_HEADS[len(value)] + value
+                parts += HEADER_HEADS[len(field)], field
             else:
                 return b"".join(parts)
         known_ms = NO_TIMESTAMP if timestamp_ms is None else timestamp_ms
@@ -285,7 +336,7 @@ class FetchedBatchDecoder(KafkaBatchDecoder):
     ) -> Iterator[tuple[list[int], list[bytes]]]:
         """Like `record_steps`, for many small uncompressed batches, but yields absolute offsets.
         Reading them in one pass avoids a fixed cost that is ten times that of a record."""
-        for encoded in self._read_guarded((one + _GUARD for one in batches), is_large=False):
+        for encoded in self._read_guarded((one + READER_GUARD for one in batches), is_large=False):
             yield self._deltas, encoded
 
     def _encode(self, records: Iterable[tuple[int, Any]]) -> list[bytes]:
@@ -307,7 +358,8 @@ def stored_batch(lists: Sequence[bytes], count: int, codec: int) -> Generator[in
     batch = OpaqueRecordBatch(record_count=count)
     size = sum(map(len, lists))
     if not codec:
-        return b"".join((batch.SerializeToString(), _RECORDS[size], *lists))
+        head = field_head(batch.RECORDS_FIELD_NUMBER, size)
+        return b"".join((batch.SerializeToString(), head, *lists))
     batch.compressed = yield from _compressed(lists, size)
     batch.codec = CODEC_ZSTD
     batch.uncompressed_bytes = size
@@ -316,8 +368,8 @@ def stored_batch(lists: Sequence[bytes], count: int, codec: int) -> Generator[in
 
 def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes]:
     if size <= CHUNK_BYTES:
-        return zstandard.compress(b"".join(parts), _ZSTD_LEVEL)
-    stream = zstandard.ZstdCompressor(_ZSTD_LEVEL).compressobj(size)
+        return zstandard.compress(b"".join(parts), ZSTD_LEVEL)
+    stream = zstandard.ZstdCompressor(ZSTD_LEVEL).compressobj(size)
     compressed = []
     for part in parts:
         for at in range(0, len(part), CHUNK_BYTES):
@@ -325,6 +377,11 @@ def _compressed(parts: Sequence[bytes], size: int) -> Generator[int, None, bytes
             compressed.append(stream.compress(chunk))
             yield len(chunk) // 2
     return b"".join((*compressed, stream.flush()))
+
+
+def _reader(guarded: bytes) -> Iterable[Any]:
+    records: Iterable[Any] = DefaultRecordBatch(memoryview(guarded)[: -len(READER_GUARD)])
+    return records
 
 
 def _check_header(header: KafkaBatchHeader) -> None:
@@ -421,30 +478,12 @@ def _timestamp_field(timestamp_ms: int | None) -> bytes:
     return b"" if timestamp_ms is None or timestamp_ms < 0 else b"\x18" + varint(timestamp_ms)
 
 
-@lru_cache(maxsize=_CACHED_PREFIXES)
+@lru_cache(maxsize=_CACHED_NAMES)
 def _name_field(name: str) -> bytes:
     """Returns `Header.name`, or nothing if the broker refuses this name."""
     encoded = name.encode()
-    return _KEY[len(encoded)] + encoded if is_ordinary_name(name) else b""
+    return KEY_HEADS[len(encoded)] + encoded if is_ordinary_name(name) else b""
 
 
-class _FieldPrefixes(dict[int, bytes]):
-    """Maps a length to the bytes that precede a protobuf field of that length."""
-
-    def __init__(self, field_number: int) -> None:
-        self.tag = varint(field_number << 3 | 2)
-
-    def __missing__(self, length: int) -> bytes:
-        prefix = self.tag + varint(length)
-        if length < _CACHED_PREFIXES:
-            self[length] = prefix
-        return prefix
-
-
-# A header's name and value have the same field numbers as a record's key and value.
-_KEY = _FieldPrefixes(1)
-_VALUE = _FieldPrefixes(2)
-_HEADER = _FieldPrefixes(4)
-_RECORDS = _FieldPrefixes(4)
 # Indexing a list is faster than a subclass of dict, which matters for small records.
-_SHORT_VALUE = [_VALUE[size] for size in range(_SHORT_BYTES)]
+_SHORT_VALUE = [VALUE_HEADS[size] for size in range(_SHORT_BYTES)]

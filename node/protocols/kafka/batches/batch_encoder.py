@@ -1,10 +1,12 @@
 """Turns stored batches into Kafka batches, with aiokafka's compiled builder.
 
+A batch that was stored as it arrived needs only its header set. Any other is encoded.
+
 If all records of a batch have the same fields, protobuf parses them as columns: one list of keys,
 one of values, and so on. That avoids a Python object for each record. Other batches are converted
 record by record.
 
-The result is compressed with the codec that the producer chose. Batches are stored as zstd, but a
+The result is compressed with the codec that the producer chose. The batch is stored as zstd, but a
 consumer may have only the library for its producer's codec.
 """
 
@@ -21,7 +23,10 @@ from aiokafka.codec import gzip_encode, lz4_encode, snappy_encode, zstd_encode
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from node.api.records import APPEND_TIMED, marks_of
+from node.base.records.kafka_batches import kafka_batch_in
+from node.base.records.kafka_codecs import KafkaCodec
 from node.protocols.kafka.batches.batch_format import (
+    CODEC_MASK,
     CONTROL,
     HEADER_BYTES,
     LOG_APPEND_TIME,
@@ -29,9 +34,10 @@ from node.protocols.kafka.batches.batch_format import (
     NO_TIMESTAMP,
     TRANSACTIONAL,
     KafkaBatchHeader,
+    at_offset,
     framed,
+    stored_header,
 )
-from node.protocols.kafka.batches.decompression import KafkaCodec
 from node.protocols.kafka.batches.record_details import (
     KafkaHeader,
     batch_codec,
@@ -118,6 +124,24 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
             next_offset = delivery.base_offset + deltas[end]
         yield _build(delivery.base_offset, deltas[first:end], next_offset, step, codec, time_type)
         first = end
+
+
+def unchanged_parts(
+    delivery: wire.Delivery, batch: bytes, *, allows_zstd: bool
+) -> list[bytes | memoryview] | None:
+    """Returns the parts of the Kafka batch if `batch`, which is that of the delivery, was stored as
+    it arrived. Only its header is set. Returns None for a batch that has to be encoded."""
+    if (stored := kafka_batch_in(batch)) is None:
+        return None
+    header = stored_header(stored.data)
+    if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and not allows_zstd:
+        return None
+    if not (header.attributes & LOG_APPEND_TIME or stored.features & APPEND_TIMED):
+        return at_offset(delivery.base_offset, stored.data)
+    header = header._replace(
+        attributes=header.attributes | LOG_APPEND_TIME, max_timestamp_ms=delivery.append_time_ms
+    )
+    return [framed(delivery.base_offset, header, stored.data[HEADER_BYTES:])]
 
 
 def gap_marker(next_offset: int) -> bytes:

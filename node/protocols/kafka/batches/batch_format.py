@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import google_crc32c
 
+from node.base.records.kafka_batches import CODEC_MASK as CODEC_MASK
+from node.base.records.kafka_batches import HEADER_BYTES as HEADER_BYTES
+from node.base.records.kafka_batches import LOG_APPEND_TIME as LOG_APPEND_TIME
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 
 MAGIC = 2
-CODEC_MASK = 0x07
-LOG_APPEND_TIME = 0x08
 TRANSACTIONAL = 0x10
 CONTROL = 0x20
 NO_TIMESTAMP = -1
@@ -20,7 +21,7 @@ NO_TIMESTAMP = -1
 # The checksum ends the first part of the header, and covers everything after it.
 _UNCHECKED = struct.Struct(">qiibI")  # base offset, length, leader epoch, magic, checksum
 _CHECKED = struct.Struct(">hiqqqhii")  # the fields of KafkaBatchHeader
-HEADER_BYTES = _UNCHECKED.size + _CHECKED.size
+_OFFSET_BYTES = 8
 # The length field counts neither itself nor the base offset.
 _UNCOUNTED_BYTES = 12
 
@@ -83,6 +84,16 @@ def framed(base_offset: int, header: KafkaBatchHeader, records: bytes | memoryvi
     checked = _CHECKED.pack(*header) + records
     length = _UNCHECKED.size + len(checked) - _UNCOUNTED_BYTES
     return _UNCHECKED.pack(base_offset, length, -1, MAGIC, google_crc32c.value(checked)) + checked
+
+
+def stored_header(batch: memoryview) -> KafkaBatchHeader:
+    """Returns the header of a batch that has been checked before."""
+    return KafkaBatchHeader._make(_CHECKED.unpack_from(batch, _UNCHECKED.size))
+
+
+def at_offset(base_offset: int, batch: memoryview) -> list[bytes | memoryview]:
+    """Returns the parts of a batch with another base offset, which its checksum does not cover."""
+    return [base_offset.to_bytes(_OFFSET_BYTES), batch[_OFFSET_BYTES:]]
 
 
 def bare_header(header: KafkaBatchHeader) -> bytes:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from random import Random
 
 from tests.simulation.kafka import records
 from tests.simulation.kafka.harness import KafkaCluster
@@ -12,13 +13,22 @@ async def _connect(world, random):
     return KafkaCluster.connect(world.cluster, (await world.some_node(random)).node_id)
 
 
+def _encoded(values):
+    """Chooses a compression, and whether a leader can store the batch as it arrives. Only Kafka's
+    clients see a header without a name, for which the batch has to be transcoded."""
+    choices = Random(b"".join(values))  # This leaves the run's own random numbers as they are.
+    headers = [("", b"")] if choices.random() < 0.3 else []
+    form = choices.choice(("none", "gzip", "framed snappy", "lz4", "zstd"))
+    return records.batch_of(*values, key=b"k", headers=headers, form=form)
+
+
 async def produce(world, random, route):
     if route.exchange:
         return
     client = await _connect(world, random)
     # Kafka clients choose partitions themselves, so this key is not shared with other producers.
     for batch in world.batches(random, route, "Kafka", keys="k"):
-        data = records.batch_of(*(message.value for message in batch), key=b"k")
+        data = _encoded([message.value for message in batch])
         result = await records.produce(client, data, topic=route.key)
         if isinstance(result, int):
             world.facts["produced over Kafka"] += len(batch)

@@ -10,17 +10,20 @@ from typing import Any
 import cramjam
 import zstandard
 
-from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.base.records.ingest import BatchRefused
+from node.partition.commands import Reason
 
 # Java's snappy streams have this magic number, two version numbers, and then sized blocks.
 _XERIAL_MAGIC = b"\x82SNAPPY\x00"
 _XERIAL_HEADER_BYTES = 16
+_XERIAL_HEADER = _XERIAL_MAGIC + 2 * (1).to_bytes(4)
 # Each frame or block has a fixed cost. Real ones hold at least a kilobyte.
 BLOCKS_MAX = 20_000
 FRAMES_MAX = 16
 _GZIP_WINDOW = 16 + zlib.MAX_WBITS
 # A streaming compressor at the highest level declares this window. Unused parts cost no memory.
 _ZSTD_WINDOW_BYTES_MAX = 1 << 27
+_ZSTD_PORTABLE_WINDOW_BYTES = 8 << 20  # RFC 8878 recommends that every decoder supports this.
 _STEP_BYTES = 128 << 10
 # Input can also be slow without any output, as with empty blocks.
 _INPUT_STEP_BYTES = 32 << 10
@@ -32,6 +35,7 @@ _LZ4_DICTIONARY_ID = 0x01
 _LZ4_CONTENT_CHECKSUM = 0x04
 _LZ4_CONTENT_SIZE = 0x08
 _LZ4_BLOCK_CHECKSUMS = 0x10
+_LZ4_INDEPENDENT_BLOCKS = 0x20
 
 
 class KafkaCodec(IntEnum):
@@ -46,9 +50,9 @@ class KafkaCodec(IntEnum):
 
 def decompress(codec: int, data: memoryview, bytes_max: int) -> Iterator[bytes | memoryview]:
     """Yields a part, possibly empty, for each step of at most a few milliseconds. Together they
-    have at most `bytes_max` bytes. Raises KafkaRefused."""
+    have at most `bytes_max` bytes. Raises BatchRefused."""
     if (function := _FUNCTIONS.get(codec)) is None:
-        raise KafkaRefused(KafkaCode.INVALID_RECORD, f"compression type {codec} is unknown")
+        raise BatchRefused(Reason.MALFORMED_BATCH, f"compression type {codec} is unknown")
     size = 0
     try:
         for part in function(data, bytes_max):
@@ -58,7 +62,30 @@ def decompress(codec: int, data: memoryview, bytes_max: int) -> Iterator[bytes |
             yield part
     except (ValueError, zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
         text = f"the {KafkaCodec(codec).name.lower()} data is invalid: {error}"
-        raise KafkaRefused(KafkaCode.INVALID_RECORD, text) from error
+        raise BatchRefused(Reason.MALFORMED_BATCH, text) from error
+
+
+def is_portable(codec: int, data: memoryview, size: int) -> bool:
+    """Returns whether all Kafka clients can read data that `decompress` has turned into `size`
+    bytes. Some read only one frame, and only in the form that Java's client writes."""
+    match codec:
+        case (
+            KafkaCodec.GZIP
+        ):  # There is one member if the last has all bytes and the first has any.
+            first_byte = zlib.decompressobj(_GZIP_WINDOW).decompress(data[:_INPUT_STEP_BYTES], 1)
+            return bool(first_byte) and int.from_bytes(data[-4:], "little") == size
+        case KafkaCodec.SNAPPY:
+            is_raw = data[: len(_XERIAL_MAGIC)] != _XERIAL_MAGIC
+            return is_raw or data[:_XERIAL_HEADER_BYTES] == _XERIAL_HEADER
+        case KafkaCodec.LZ4:
+            if data[:4] != _LZ4_MAGIC or _lz4_frame_end(data, 0)[0] != len(data):
+                return False
+            return (
+                data[4] & (_LZ4_INDEPENDENT_BLOCKS | _LZ4_DICTIONARY_ID) == _LZ4_INDEPENDENT_BLOCKS
+            )
+        case KafkaCodec.ZSTD:
+            return _is_one_zstd_frame(data)
+    return True
 
 
 def _gzip(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
@@ -132,18 +159,24 @@ def _check_lz4_blocks(data: memoryview) -> None:
         if data[at : at + 4] != _LZ4_MAGIC:  # Only a skippable frame is valid here.
             at += 8 + int.from_bytes(data[at + 4 : at + 8], "little")
             continue
-        flags = data[at + 4]
-        at += 7  # the magic number, two bytes of flags and their checksum
-        at += 8 if flags & _LZ4_CONTENT_SIZE else 0
-        at += 4 if flags & _LZ4_DICTIONARY_ID else 0
-        checksum_bytes = 4 if flags & _LZ4_BLOCK_CHECKSUMS else 0
-        while size := int.from_bytes(data[at : at + 4], "little"):
-            blocks += 1
-            if blocks > BLOCKS_MAX:
-                raise ValueError("it has too many blocks")
-            at += 4 + (size & 0x7FFF_FFFF) + checksum_bytes  # The highest bit means "uncompressed".
-        at += 4  # the end mark
-        at += 4 if flags & _LZ4_CONTENT_CHECKSUM else 0
+        at, blocks = _lz4_frame_end(data, at, blocks)
+
+
+def _lz4_frame_end(data: memoryview, at: int, blocks: int = 0) -> tuple[int, int]:
+    """Returns where the frame at `at` ends, and adds its blocks to the `blocks` before it."""
+    flags = data[at + 4]
+    at += 7  # the magic number, two bytes of flags and their checksum
+    at += 8 if flags & _LZ4_CONTENT_SIZE else 0
+    at += 4 if flags & _LZ4_DICTIONARY_ID else 0
+    checksum_bytes = 4 if flags & _LZ4_BLOCK_CHECKSUMS else 0
+    while size := int.from_bytes(data[at : at + 4], "little"):
+        blocks += 1
+        if blocks > BLOCKS_MAX:
+            raise ValueError("it has too many blocks")
+        at += 4 + (size & 0x7FFF_FFFF) + checksum_bytes  # The highest bit means "uncompressed".
+    at += 4  # the end mark
+    at += 4 if flags & _LZ4_CONTENT_CHECKSUM else 0
+    return at, blocks
 
 
 class _ZstdInput:
@@ -172,9 +205,32 @@ def _zstd(data: memoryview, _bytes_max: int) -> Iterator[bytes]:
             yield part
 
 
-def _too_large() -> KafkaRefused:
+def _is_one_zstd_frame(data: memoryview) -> bool:
+    """Returns whether the data is exactly one complete frame, which the library does not check."""
+    if data[:4] != zstandard.FRAME_HEADER:
+        return False
+    try:
+        frame = zstandard.get_frame_parameters(data)
+        at = zstandard.frame_header_size(data)
+    except zstandard.ZstdError:
+        return False
+    if frame.window_size > _ZSTD_PORTABLE_WINDOW_BYTES:
+        return False
+    for _ in range(BLOCKS_MAX):
+        if at + 3 > len(data):
+            break
+        # A block's header has a bit for the last one, two bits for its type, and its size.
+        block = int.from_bytes(data[at : at + 3], "little")
+        repeats_one_byte = block >> 1 & 0b11 == 1
+        at += 3 + (1 if repeats_one_byte else block >> 3)
+        if block & 1:
+            return at + (4 if frame.has_checksum else 0) == len(data)
+    return False
+
+
+def _too_large() -> BatchRefused:
     text = "the uncompressed batch exceeds the topic's batch_bytes_max: send smaller batches"
-    return KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+    return BatchRefused(Reason.BATCH_TOO_LARGE, text)
 
 
 _FUNCTIONS: dict[int, Callable[[memoryview, int], Iterable[bytes | memoryview]]] = {
