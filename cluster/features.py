@@ -115,3 +115,4 @@ REFUSED_ROWS: Final = 27  # A mirror does not follow a move for which its cluste
 
 DATES_AHEAD: Final = 28  # Records are dated by a forward jump that the cluster still ignores.
 SNS: Final = 28  # A binding can outlive its queue, and exchanges and bindings can be changed.
+KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.
