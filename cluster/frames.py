@@ -31,6 +31,7 @@ from typing import cast
 from google_crc32c import extend as extend_crc32c
 from google_crc32c import value as crc32c
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffer
 from cluster.interfaces import PeerError
 from cluster.peer_tls import PeerTls, PeerTlsError
 from cluster.tls_stream import TlsFailed, TlsStream, starts_like_tls
@@ -51,7 +52,7 @@ _READ_BYTES_MAX = 1 << 20  # then yield to other connections; uvloop may read 8 
 _UNREAD_MS, _SILENCE_MS = 300_000, 2_000
 HANDSHAKE_TIMEOUT_S = 5.0
 
-Sink = Callable[[bytes], None]
+Sink = Callable[[Buffer], None]
 
 
 class DamagedFrame(Exception):
@@ -66,9 +67,10 @@ class Frames(asyncio.Protocol):
     """One framed connection.
 
     Incoming frames are queued for `receive`. If `sink` is set, they are instead passed to it from
-    the event loop's callback. If the sink raises, the connection closes and `why_lost` holds the
-    error. Reading pauses while more than `queued_bytes_max` bytes, including headers, are queued.
-    Exceeding `queued_frames_max` closes the connection.
+    the event loop's callback, a large one as a view of the received bytes. If the sink raises, the
+    connection closes and `why_lost` holds the error. Reading pauses while more than
+    `queued_bytes_max` bytes, including headers, are queued. Exceeding `queued_frames_max` closes
+    the connection.
 
     Each `on_lost` callback runs once when the connection ends, whichever side ended it. `on_damage`
     runs before them if the cause is a corrupt frame. One task may wait in `receive` and another in
@@ -106,7 +108,7 @@ class Frames(asyncio.Protocol):
 
     # --- sending ---------------------------------------------------------------------------------
 
-    def send(self, data: bytes, *more: bytes) -> None:
+    def send(self, data: bytes, *more: Buffer) -> None:
         """Sends the parts as one frame. It never blocks, and drops the frame after a disconnect."""
         if self._transport is None:
             return
@@ -282,15 +284,17 @@ class Frames(asyncio.Protocol):
                     self._needed_bytes += size
                     break
                 at = begin + size
-                frame = whole[begin:at]
-                if type(frame) is memoryview:
+                frame: Buffer
+                if size >= VIEW_BYTES_MIN:
+                    frame = memoryview(whole)[begin:at]
+                elif type(frame := whole[begin:at]) is memoryview:
                     frame = frame.tobytes()
                 if crc32c(frame) != crc:
                     raise DamagedFrame(f"a damaged frame of {size} bytes")
                 if self.sink is not None:
                     self.sink(frame)
                 else:
-                    self._enqueue(frame)
+                    self._enqueue(bytes(frame))
         except Exception as error:  # including the sink's errors
             self._fail(error)
         else:

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from cluster.buffers import Buffers, Encoded
 from cluster.deferred import DeferredProposals
 from cluster.interfaces import (
     CheckpointMeta,
@@ -226,7 +227,7 @@ class Group:
     # --- requests --------------------------------------------------------------------------------
 
     def propose(
-        self, data: bytes, command: object = None, *, expected_term: int = 0
+        self, data: Encoded, command: object = None, *, expected_term: int = 0
     ) -> asyncio.Future[object]:
         """Replicates one command. `command` is the decoded form of `data`, which saves the local
         state machine from decoding it.
@@ -237,7 +238,7 @@ class Group:
         if not self.is_leader:
             raise NotLeader("this replica does not lead")
         if self.gate is not None:
-            self.gate(data)
+            self.gate(data.head if isinstance(data, Buffers) else data)
         future = self._proposals.add(data, command, expected_term)
         self._deferred.is_due = True
         self._request_turn(self)

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers, Encoded
 from cluster.frames import Frames, wake
 from cluster.loop_pass import Stage, running_pass
 from cluster.pump import Pump, Wait
@@ -52,7 +53,7 @@ class Multiplexer:
         self._last_number = 0
         self.large_turn = asyncio.Lock()  # Its holder sends the next large message.
         self._sends_lists = False
-        self._list: list[bytes] = []  # the head and the payload of each message
+        self._list: list[Buffer] = []  # the head and the payload of each message
         self._list_bytes = 0
         self._pass = running_pass()
         frames.sink = self._on_frame
@@ -74,14 +75,15 @@ class Multiplexer:
             self._on_connection_lost()
         return stream
 
-    def post(self, number: int, kind: int, data: bytes = b"") -> None:
+    def post(self, number: int, kind: int, data: Encoded = b"") -> None:
         """Adds a message to the next frame."""
+        parts = data.parts if isinstance(data, Buffers) else (data,)
         if not self._sends_lists:
-            self.frames.send(_HEAD.pack(number, kind), data)
+            self.frames.send(_HEAD.pack(number, kind), *parts)
             return
         if not self._list:
             self._pass.add(Stage.WRITE, self._send_list)
-        self._list += _ITEM.pack(number, kind, len(data)), data
+        self._list += _ITEM.pack(number, kind, len(data)), *parts
         self._list_bytes += _ITEM_BYTES + len(data)
         if self._list_bytes >= _LIST_BYTES:
             self._send_list()
@@ -92,7 +94,7 @@ class Multiplexer:
             self._list_bytes = 0
             self.frames.send(_LIST_HEAD, *parts)
 
-    def _on_frame(self, frame: bytes) -> None:
+    def _on_frame(self, frame: Buffer) -> None:
         """Raises ValueError or struct.error, which close the connection."""
         number, kind = _HEAD.unpack_from(frame)
         if number:
@@ -126,7 +128,8 @@ class Multiplexer:
 
 
 class SharedStream:
-    """An ordered, bidirectional stream of messages, each with a kind below 254.
+    """An ordered, bidirectional stream of messages, each with a kind below 254. A large message
+    arrives as a view of its frame.
 
     One task may wait in `receive` or `dispatch`, and another in `drained`. `on_end` is called when
     the other end closes the stream or the connection is lost.
@@ -140,15 +143,15 @@ class SharedStream:
         self._number = number
         self._end_reason: str | None = None
         self._credit_bytes = WINDOW_BYTES  # the last message sent may overdraw it
-        self._held: deque[tuple[int, bytes]] = deque()  # messages waiting for credit
-        self._queue: deque[tuple[int, bytes]] = deque()
+        self._held: deque[tuple[int, Encoded]] = deque()  # messages waiting for credit
+        self._queue: deque[tuple[int, Buffer]] = deque()
         self._queued_bytes = 0
         self._consumed_bytes = 0  # not yet returned as credit
         self._pump: Pump | None = None  # set by `dispatch`
         self._receiver: asyncio.Future[None] | None = None
         self._sender: asyncio.Future[None] | None = None
 
-    def send(self, kind: int, data: bytes) -> Wait | None:
+    def send(self, kind: int, data: Encoded) -> Wait | None:
         """Sends one message, or drops it if the stream has ended. It never blocks, so a caller that
         sends many must observe the result."""
         if self._end_reason is not None:
@@ -161,7 +164,7 @@ class SharedStream:
             self._held.append((kind, data))
         return None if self._credit_bytes > 0 else self.drained
 
-    async def send_large(self, kind: int, data: bytes) -> None:
+    async def send_large(self, kind: int, data: Encoded) -> None:
         """Sends a message once the connection's buffer is low. Large messages of many streams would
         otherwise pile up there, ahead of all small ones. Raises ConnectionError."""
         async with self._owner.large_turn:
@@ -179,7 +182,7 @@ class SharedStream:
                 self._sender = None
         self._raise_if_ended()
 
-    async def receive(self) -> tuple[int, bytes]:
+    async def receive(self) -> tuple[int, Buffer]:
         """Returns the next (kind, message). Raises ConnectionError once the stream has ended and
         its queue is empty."""
         while not self._queue:
@@ -192,7 +195,7 @@ class SharedStream:
                 self._receiver = None
         return self._pop()
 
-    async def dispatch(self, handle: Callable[[int, bytes], Wait | None]) -> NoReturn:
+    async def dispatch(self, handle: Callable[[int, Buffer], Wait | None]) -> NoReturn:
         """Calls `handle` with each kind and message as it arrives. Raises the errors of `handle`
         and of `receive`."""
 
@@ -205,7 +208,7 @@ class SharedStream:
         self._pump = Pump()
         await self._pump.run(handle_queued)
 
-    def _pop(self) -> tuple[int, bytes]:
+    def _pop(self) -> tuple[int, Buffer]:
         kind, data = self._queue.popleft()
         size = _HEAD_BYTES + len(data)
         self._queued_bytes -= size
@@ -223,9 +226,11 @@ class SharedStream:
 
     # --- input from the other end ----------------------------------------------------------------
 
-    def take(self, kind: int, data: bytes) -> None:
+    def take(self, kind: int, data: Buffer) -> None:
         """Handles an incoming message. Raises ValueError, which closes the connection."""
         if kind < _CREDIT:
+            if type(data) is memoryview and len(data) < VIEW_BYTES_MIN:
+                data = data.tobytes()  # It would keep a large frame in memory.
             if self._queued_bytes >= WINDOW_BYTES:
                 raise ValueError(f"stream {self._number} sent more than its window")
             self._queue.append((kind, data))

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
+from cluster.buffers import Buffer
 from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, address_of, encode_frame
 from cluster.identity import GOOD, Identity, decode_hello, refusal
 from cluster.interfaces import CatchUpChunk, Peer, PeerError, Receiver
@@ -141,7 +142,7 @@ class PeerServer:
         self._connections[frames] = None
         self._pending_handshakes[frames] = _abort_later(frames, HELLO_TIMEOUT_S)
         frames.frame_bytes_max = frames.queued_bytes_max = STRANGER_BYTES_MAX
-        frames.sink = lambda frame: self._on_hello(frames, frame)
+        frames.sink = lambda frame: self._on_hello(frames, bytes(frame))
         frames.on_lost.append(lambda: self._lost(frames))
 
     def _lost(self, frames: Frames) -> None:
@@ -258,7 +259,7 @@ class PeerServer:
         self._streams[peer.node_id] = frames
         receive = self._receiver.receive
 
-        def take(frame: bytes) -> None:
+        def take(frame: Buffer) -> None:
             if not frame:
                 frames.send(GOOD)
                 return

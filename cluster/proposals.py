@@ -18,12 +18,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from cluster.buffers import Encoded
 from cluster.raft.core import RaftCore
 from cluster.raft.messages import Entry
 
 # Returns the data of one entry for all these commands, and its decoded form. The state machine
 # must answer that entry with a list of their replies.
-Merge = Callable[[list[Any]], tuple[bytes, object]]
+Merge = Callable[[list[Any]], tuple[Encoded, object]]
 MERGED_COMMANDS_MAX = 64
 
 _Waiter = asyncio.Future[object]
@@ -54,7 +55,7 @@ class Proposals:
         self._merge: Merge
         self._unmerged_term = 0
 
-    def add(self, data: bytes, command: object, expected_term: int) -> _Waiter:
+    def add(self, data: Encoded, command: object, expected_term: int) -> _Waiter:
         """Appends an entry for one command. Raises what `RaftCore.propose` does."""
         if self.unmerged:
             self.append_merged()

@@ -23,6 +23,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from cluster.buffers import Buffer
 from cluster.interfaces import (
     CatchUpChunk,
     CatchUpRequest,
@@ -161,10 +162,10 @@ def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
     return pieces
 
 
-def decode_stream_request(data: bytes) -> list[Envelope]:
+def decode_stream_request(data: Buffer) -> list[Envelope]:
     """Decodes a StreamRequest. Raises ValueError."""
     try:
-        request = pb.StreamRequest.FromString(data)
+        request = pb.StreamRequest.FromString(data)  # type: ignore[arg-type] # It takes views.
     except DecodeError as error:
         raise ValueError(f"not a StreamRequest: {error}") from error
     envelopes = []

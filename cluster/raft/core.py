@@ -24,6 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from cluster.buffers import Encoded
 from cluster.raft import candidate, follower, leader
 from cluster.raft.configuration import Configuration
 from cluster.raft.errors import ChangeRefused, Throttled
@@ -177,7 +178,7 @@ class RaftCore(RaftState):
 
     # --- requests --------------------------------------------------------------------------------
 
-    def propose(self, datas: list[bytes], *, expected_term: int = 0) -> int:
+    def propose(self, datas: Sequence[Encoded], *, expected_term: int = 0) -> int:
         """Appends commands and returns the index of the first.
 
         Raises NotLeader, Transferring or Throttled, in which case nothing was appended.
@@ -194,7 +195,7 @@ class RaftCore(RaftState):
                 f"{self.options.uncommitted_bytes_max}"
             )
 
-    def append_checked(self, datas: list[bytes]) -> int:
+    def append_checked(self, datas: Sequence[Encoded]) -> int:
         """Appends commands that have passed `check_proposal` in this term, and returns the index
         of the first."""
         assert self.leadership is not None, "only a leader appends commands"

@@ -6,8 +6,10 @@ of the host, so that all proposals of a turn share one message.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter
 
+from cluster.buffers import Encoded
 from cluster.raft.configuration import Configuration, has_quorum, quorum_index
 from cluster.raft.errors import ChangeRefused, Compacted, NotLeader, Transferring
 from cluster.raft.messages import (
@@ -63,7 +65,7 @@ def _rebuild_progress(state: RaftState) -> None:
         lead.transferee = 0  # the transfer target is being removed
 
 
-def append(state: RaftState, lead: LeaderState, kind: EntryKind, datas: list[bytes]) -> int:
+def append(state: RaftState, lead: LeaderState, kind: EntryKind, datas: Sequence[Encoded]) -> int:
     """Appends entries in the current term and returns the index of the first."""
     index = first = state.log.last_index + 1
     entries = []

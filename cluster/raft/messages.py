@@ -11,12 +11,15 @@ except in `PreVote`, where it is the term in which the sender would campaign.
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import attrgetter
 from typing import Any, NamedTuple
+
+from zlib_ng.zlib_ng import crc32  # the same checksum as zlib's, computed in hardware
+
+from cluster.buffers import Buffers, Encoded
 
 _HEADER = struct.Struct("<BIQ")  # kind, crc, term
 _CRC_PREFIX = struct.Struct("<BQQ")  # kind, term, index
@@ -58,9 +61,13 @@ class Entry:
     command: Any = None
 
     @classmethod
-    def create(cls, *, index: int, term: int, kind: EntryKind, data: bytes) -> Entry:
-        crc = zlib.crc32(data, zlib.crc32(_CRC_PREFIX.pack(kind, term, index)))
-        return cls(index, term, kind, _HEADER.pack(kind, crc, term) + data, len(data))
+    def create(cls, *, index: int, term: int, kind: EntryKind, data: Encoded) -> Entry:
+        parts = data.parts if isinstance(data, Buffers) else (data,)
+        crc = crc32(_CRC_PREFIX.pack(kind, term, index))
+        for part in parts:
+            crc = crc32(part, crc)
+        encoded = b"".join((_HEADER.pack(kind, crc, term), *parts))
+        return cls(index, term, kind, encoded, len(encoded) - HEADER_BYTES)
 
     @classmethod
     def decode(cls, index: int, encoded: bytes) -> Entry:
@@ -73,7 +80,7 @@ class Entry:
         if kind is None:
             raise ValueError(f"entry {index}: unknown kind {number}")
         data = memoryview(encoded)[HEADER_BYTES:]
-        if crc != zlib.crc32(data, zlib.crc32(_CRC_PREFIX.pack(number, term, index))):
+        if crc != crc32(data, crc32(_CRC_PREFIX.pack(number, term, index))):
             raise ValueError(f"entry {index} of term {term}: wrong CRC")
         return cls(index, term, kind, encoded, size)
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from cluster.buffers import Buffer
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.read_ahead import ReadAheadBudget
@@ -38,6 +39,7 @@ _OUT_BYTES_MAX = 2 << 20  # of the deliveries that are buffered or being written
 _UNCONTESTED_BYTES_MAX = 16 << 10  # replaces that limit while the node is short of memory
 _OUT_MESSAGES_MAX = 1_000  # other buffered messages
 # So many Settled of this size can share a response, and still fit into the smallest message.
+_BATCH_FRAMING_BYTES = 8  # at most, for its tag and length and the longer length of its delivery
 _MERGED_MAX = 64
 _MERGED_BYTES_MAX = 512
 _REVIEW_COST = 5  # This limits a turn of the event loop to 100 heartbeats.
@@ -104,29 +106,35 @@ class ConsumerStream:
         response = wire.ConsumeResponse(**event)
         self._append(response, len(response.delivery.batch))
 
-    def send_delivery(self, delivery: wire.Delivery) -> Wait | None:
+    def send_delivery(self, delivery: wire.Delivery, large_batch: Buffer | None) -> Wait | None:
         """Sends a lease, together with answers that are deferred or have not been written yet."""
         response = wire.ConsumeResponse()
         response.delivery.CopyFrom(delivery)
+        # Measuring a message copies it, so a large batch is added last.
+        reserved_bytes = len(large_batch) + _BATCH_FRAMING_BYTES if large_batch else 0
         if answers := self.answers.for_delivery():
-            if not self._attach(answers, response):
+            if not self._attach(answers, response, reserved_bytes):
                 for settled in answers:
                     self._send_settled(settled)
         elif self._out and self.attaches_settled:
             last, _ = self._out[-1]
             is_single = last.HasField("settled") and not last.more_settled
-            if is_single and self._attach([last.settled], response):
+            if is_single and self._attach([last.settled], response, reserved_bytes):
                 self._out.pop()
                 self._out_messages -= 1
-        self._append(response, len(delivery.batch))
+        if large_batch:
+            response.delivery.batch = bytes(large_batch)
+        self._append(response, len(large_batch or delivery.batch))
         return self.until_deliveries_drain if self._out_bytes > _UNCONTESTED_BYTES_MAX else None
 
-    def _attach(self, answers: list[pb.Settled], response: wire.ConsumeResponse) -> bool:
+    def _attach(
+        self, answers: list[pb.Settled], response: wire.ConsumeResponse, reserved_bytes: int
+    ) -> bool:
         """Adds the answers to a delivery. Returns False instead if it would become too large."""
         response.attached_settled.CopyFrom(answers[0])
         for settled in answers[1:]:
             response.more_settled.add().CopyFrom(settled)
-        fits = response.ByteSize() <= self.attach_within_bytes
+        fits = response.ByteSize() + reserved_bytes <= self.attach_within_bytes
         if not fits:
             response.ClearField("attached_settled")
             response.ClearField("more_settled")

@@ -26,7 +26,7 @@ def _receive(data: bytes, read_bytes: int) -> tuple[list[bytes], str]:
     received: list[bytes] = []
     frames = Frames()
     frames.frame_bytes_max = _FRAME_BYTES_MAX
-    frames.sink = received.append
+    frames.sink = lambda frame: received.append(bytes(frame))
     for at in range(0, len(data), read_bytes):
         frames.data_received(data[at : at + read_bytes])
         if frames.why_lost is not None:
@@ -106,7 +106,8 @@ async def _messages(stream: SharedStream) -> list[tuple[int, bytes]]:
     messages = []
     try:
         while True:
-            messages.append(await stream.receive())
+            kind, data = await stream.receive()
+            messages.append((kind, bytes(data)))
     except ConnectionError:
         return messages
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from cluster.buffers import VIEW_BYTES_MIN
 from cluster.interfaces import PeerError
 from cluster.multiplexer import Multiplexer
 from cluster.tasks import TaskGroup
@@ -114,7 +115,8 @@ class _End:
 
     def _arrive(self):
         if not self.lost:
-            self.other.sink(self._on_the_way.popleft())
+            frame = self._on_the_way.popleft()
+            self.other.sink(frame if len(frame) < VIEW_BYTES_MIN else memoryview(frame))
 
     async def drained(self):
         if self.lost:

@@ -27,7 +27,7 @@ PUBLIC = _each("node", "__main__ config console demo local_cluster local_node te
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
-    *_each("cluster", "api features interfaces load loop_pass pages pump tasks"),
+    *_each("cluster", "api buffers features interfaces load loop_pass pages pump tasks"),
     *_each("cluster", "worker_address worker_names"),
     *_each("cluster.controller", "catalog commands model plan"),
 )
@@ -129,7 +129,7 @@ EXCEPTIONS = {
 
 # The third-party libraries of each package, apart from protobuf.
 LIBRARIES = {
-    "cluster": "grpc google_crc32c",
+    "cluster": "grpc google_crc32c zlib_ng",
     "node.cli": "click rich uvloop",
     "node.cli.definitions.document": "yaml",
     "node.store.objects": "boto3 botocore urllib3",

@@ -5,10 +5,13 @@ They use the messages of proto/node/v1/wire.proto, in which a batch is opaque by
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
-from node.base.rpc.produce_request import received_call, received_message
+from cluster.buffers import Encoded
+from node.base.rpc.large_delivery import LinkResponse, decode_link_response, encode_link_response
+from node.base.rpc.produce_request import encode_forwarded, received_call, received_message
 from node.v1 import consume_pb2 as consume
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
@@ -25,6 +28,11 @@ def _produce_stream(service: str, request: type[Any]) -> Method[Any, Any]:
     return replace(plain, decode_request=received_message)
 
 
+def _for_peers(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
+    """A stream between nodes, unlike gRPC, also sends a message that consists of Buffers."""
+    return cast("Callable[[Any], bytes]", encode)
+
+
 # The requests of the three produce methods are decoded as ReceivedProduce.
 _PLAIN: Method[Any, Any] = method(
     _MESSAGING + "Produce", Kind.UNARY, wire.ProduceRequest, wire.ProduceResponse
@@ -36,11 +44,16 @@ CONSUME = method(_MESSAGING + "Consume", Kind.BIDI_STREAM, pb.ConsumeRequest, wi
 PULL = method(_MESSAGING + "Pull", Kind.UNARY, pb.PullRequest, wire.PullResponse)
 
 # A node never forwards these requests again, so they cannot loop.
-FORWARDED_PRODUCE = _produce_stream(_INTERNAL, forward.ForwardedProduce)
+FORWARDED_PRODUCE = replace(
+    _produce_stream(_INTERNAL, forward.ForwardedProduce),
+    encode_request=_for_peers(encode_forwarded),
+)
 FORWARDED_READ = method(_INTERNAL + "Read", Kind.SERVER_STREAM, pb.ReadRequest, wire.ReadResponse)
-FORWARDED_CONSUME = method(
+FORWARDED_CONSUME: Method[consume.ConsumeLinkRequest, LinkResponse] = Method(
     _INTERNAL + "Consume",
     Kind.BIDI_STREAM,
-    consume.ConsumeLinkRequest,
-    consume.ConsumeLinkResponse,
+    consume.ConsumeLinkRequest.SerializeToString,
+    consume.ConsumeLinkRequest.FromString,
+    _for_peers(encode_link_response),
+    decode_link_response,
 )

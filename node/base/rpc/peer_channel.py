@@ -7,6 +7,8 @@ PeerCall the serving end.
 Each message of a stream has a kind. The caller sends _METHOD, then each _REQUEST, and may end with
 _NO_MORE_REQUESTS. The server sends each _RESPONSE, and ends with _NO_MORE_RESPONSES or _FAILED. A
 failure carries a gRPC status, so that a caller handles it like that of any other channel.
+
+A method's encoders may return Buffers, and its decoders get a large message as a memoryview.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import status_pb2  # type: ignore[import-untyped]
 
+from cluster.buffers import Buffer
 from cluster.interfaces import PeerError
 from cluster.multiplexer import WINDOW_BYTES, SharedStream
 from cluster.pump import Wait
@@ -136,13 +139,13 @@ class PeerStream(Generic[Q, R]):
         except ConnectionError as error:
             raise self._broken(str(error)) from None
 
-    def _decode(self, kind: int, data: bytes) -> R:
+    def _decode(self, kind: int, data: Buffer) -> R:
         """Raises StopAsyncIteration or CallFailed if the message ends the stream."""
         if kind != _RESPONSE:
             self._end()
-            raise StopAsyncIteration if kind == _NO_MORE_RESPONSES else _decode_status(data)
+            raise StopAsyncIteration if kind == _NO_MORE_RESPONSES else _decode_status(bytes(data))
         try:
-            return self._method.decode_response(data)
+            return self._method.decode_response(data)  # type: ignore[arg-type]
         except DecodeError as error:
             self._end()
             raise CallFailed(grpc.StatusCode.INTERNAL, f"no response: {error}") from None
@@ -237,7 +240,8 @@ class PeerServices:
     async def _serve(self, stream: SharedStream) -> None:
         if self._streams_now > STREAMS_MAX:
             raise PeerError("RESOURCE_EXHAUSTED", f"{STREAMS_MAX} streams are served already")
-        _, path = await stream.receive()
+        _, data = await stream.receive()
+        path = bytes(data)
         handler = self._handlers.get(path.decode(errors="replace"))
         if handler is None or handler.method.kind is Kind.UNARY:
             raise PeerError("UNIMPLEMENTED", f"no stream {path!r}")
@@ -276,13 +280,13 @@ class PeerCall:
         with suppress(StopAsyncIteration):
             await self._stream.dispatch(lambda kind, data: handle(self._decode(kind, data)))
 
-    def _decode(self, kind: int, data: bytes) -> Any:
+    def _decode(self, kind: int, data: Buffer) -> Any:
         if kind == _NO_MORE_REQUESTS:
             raise StopAsyncIteration
         if kind != _REQUEST:
             raise PeerError("CORRUPT", f"a message of kind {kind} where requests come")
         try:
-            return self._method.decode_request(data)
+            return self._method.decode_request(data)  # type: ignore[arg-type]
         except DecodeError as error:
             raise PeerError("CORRUPT", f"no {self._method.path} request: {error}") from error
 

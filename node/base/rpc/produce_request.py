@@ -1,8 +1,9 @@
-"""Decodes produce requests without copying large batches.
+"""Decodes and forwards produce requests without copying large batches.
 
 The protobuf library copies a batch twice, into the message and out of it. For a large batch, that
 costs more than all other work on it, and holds its memory until the call ends. Such a batch is
-therefore sliced from the received bytes, and the library parses only the rest.
+therefore sliced from the received bytes, and the library parses only the rest. It is forwarded
+beside its request likewise.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers, Encoded
 from node.base.records.ingest import Ingested
-from node.base.records.wire_fields import fields_of
+from node.base.records.wire_fields import field_head, fields_of
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
@@ -33,6 +35,24 @@ class ReceivedProduce(NamedTuple):
     batch: bytes | memoryview | None
     leader_term: int = 0
     ingested: Ingested | None = None  # set if an adapter on this node has validated the batch
+
+
+class OutgoingProduce(NamedTuple):
+    """Holds a request for another node, and the batch that the request still lacks."""
+
+    message: forward.ForwardedProduce
+    batch: Buffer
+
+
+def encode_forwarded(outgoing: OutgoingProduce) -> Encoded:
+    """Encodes a ForwardedProduce. A large batch is not copied."""
+    message, batch = outgoing
+    if len(batch) < VIEW_BYTES_MIN:
+        message.produce.batch = bytes(batch)
+        return message.SerializeToString()
+    term = forward.ForwardedProduce(leader_term=message.leader_term).SerializeToString()
+    request = message.produce.SerializeToString() + field_head(_BATCH, len(batch))
+    return Buffers(term + field_head(_PRODUCE, len(request) + len(batch)) + request, batch)
 
 
 def received_call(data: bytes) -> ReceivedProduce:

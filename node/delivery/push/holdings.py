@@ -17,6 +17,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
+from cluster.buffers import Buffer
 from node.base.records.compression import decompressed
 from node.delivery.push.source import DELIVERY_FAILED, Disposition, SourcedMessage
 from node.delivery.queue.leader.settle_calls import add_release
@@ -142,12 +143,14 @@ class PartitionHoldings:
             if queue_exists():
                 on_lost()
 
-    def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
+    def messages(
+        self, delivery: wire.Delivery, large_batch: Buffer | None = None
+    ) -> tuple[list[SourcedMessage], int]:
         """Returns the leased records of a delivery, and their average size."""
-        data = delivery.batch
-        batch = RecordBatch.FromString(data)
+        data = large_batch or delivery.batch
+        batch = RecordBatch.FromString(data)  # type: ignore[arg-type] # It takes views.
         if batch.HasField("compressed"):
-            data = decompressed(data)
+            data = decompressed(bytes(data))
             batch = RecordBatch.FromString(data)
         base_offset = delivery.base_offset
         records = batch.records.records

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from cluster.buffers import Buffer
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
@@ -136,13 +137,13 @@ class SharedSession:
 
     # --- what the leaders send -------------------------------------------------------------------
 
-    def _receive(self, delivery: wire.Delivery) -> Wait | None:
+    def _receive(self, delivery: wire.Delivery, large_batch: Buffer | None) -> Wait | None:
         """Takes a lease. It blocks the leader's link while the buffer is full."""
         if self._has_ended:
             return None
         self._read_failures.pop(delivery.partition, None)
         holdings = self._holdings(delivery.partition)
-        messages, record_bytes = holdings.messages(delivery)
+        messages, record_bytes = holdings.messages(delivery, large_batch)
         self.record_bytes = max(record_bytes, (self.record_bytes + record_bytes) // 2)
         if holdings.is_returning:
             self._return(messages)

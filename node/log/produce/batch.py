@@ -16,6 +16,7 @@ from typing import NamedTuple
 from node.base.records.compression import COMPRESSED, as_sent, decompressed, is_sent_as_stored
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
+from node.base.rpc.produce_request import OutgoingProduce
 from node.base.work.steps import Steps
 from node.partition import commands
 from node.partition.commands import Append, ProducerSequence, TransactionRef
@@ -175,14 +176,13 @@ class ProducedBatch:
                 commands.Reason.BAD_REQUEST, "expected_next_offset with several dedup ids"
             )
 
-    def _as_forwarded(self) -> bytes:
+    def _as_forwarded(self) -> bytes | memoryview:
         """Returns the batch in an encoding that a client could send, as the leader expects it."""
-        batch = bytes(self.batch)
         if self.ingested is None or is_sent_as_stored(self.ingested[0].features, accepts_zstd=True):
-            return batch
-        return as_sent(batch, accepts_zstd=True)
+            return self.batch
+        return as_sent(bytes(self.batch), accepts_zstd=True)
 
-    def request(self, leader_term: int) -> forward.ForwardedProduce:
+    def request(self, leader_term: int) -> OutgoingProduce:
         """Returns the request that forwards the batch to its leader, which accepts it only if it
         leads in that term."""
         forwarded = forward.ForwardedProduce(leader_term=leader_term)
@@ -190,7 +190,6 @@ class ProducedBatch:
         request.topic = self.topic.name
         request.topic_id = self.topic.topic_id
         request.partition = self.partition
-        request.batch = self._as_forwarded()
         if self.expected_next_offset is not None:
             request.expected_next_offset = self.expected_next_offset
         if self.partition_epoch:
@@ -204,4 +203,4 @@ class ProducedBatch:
             if self.transaction is not None:
                 producer.transaction = codec.encode_transaction(self.transaction)
                 producer.commits_transaction = self.commits
-        return forwarded
+        return OutgoingProduce(forwarded, self._as_forwarded())

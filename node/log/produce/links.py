@@ -9,7 +9,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S
 from node.base.rpc.methods import FORWARDED_PRODUCE
 from node.base.rpc.peer_channel import NodeChannels, PeerChannel
-from node.v1 import forward_pb2 as forward
+from node.base.rpc.produce_request import OutgoingProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.channel import CallFailed
 from quorumq.errors import ConnectionLost, QuorumqError, Unreachable
@@ -39,13 +39,13 @@ class ForwardingLink:
             or self._unanswered_bytes >= UNANSWERED_BYTES_MAX
         )
 
-    def send(self, request: forward.ForwardedProduce, size: int, answered: Answered) -> None:
+    def send(self, request: OutgoingProduce, size: int, answered: Answered) -> None:
         """Sends a batch of `size` bytes. `answered` later receives the response, or Unreachable if
         the batch was certainly not sent, or else ConnectionLost."""
         self._last_id += 1
         self._unanswered[self._last_id] = size, answered
         self._unanswered_bytes += size
-        request.produce.request_id = self._last_id
+        request.message.produce.request_id = self._last_id
         self._stream.send(request)
 
     async def run(self) -> str:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from cluster.api import RaftRefused
+from cluster.buffers import VIEW_BYTES_MIN, Buffers
 from node.base.records.batches import divide
 from node.base.records.sparse import has_only_tombstones
 from node.base.rpc.errors import THROTTLE_RETRY_MS, ReadOnly, RequestRefused, refused_of
@@ -130,8 +131,11 @@ def _propose_validated(
         index_ranges = list(dedup_ranges(append.dedup_ids))
         return BatchParts(index_ranges, completed(divide(batch.batch, index_ranges)))
     append.grants = store.granters.grants(append) if store.granters else ()
+    is_large = len(append.batch) >= VIEW_BYTES_MIN
+    encoded = codec.encode_append(append, omits_batch=is_large)
+    data = Buffers(encoded, append.batch) if is_large else encoded
     try:
-        return local.group.propose(codec.encode_append(append), append, expected_term=term)
+        return local.group.propose(data, append, expected_term=term)
     except ReadOnly as error:
         return refused_of(error).error
     except RaftRefused:

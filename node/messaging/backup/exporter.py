@@ -346,7 +346,7 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
         if local.store.machine.compacted.skip(row.base_offset) >= row.next_offset:
             return b""  # a checkpoint may delete the entry before the sweep deletes its row
         raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
-    return stored_batch(row, data)
+    return bytes(stored_batch(row, data))
 
 
 def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:

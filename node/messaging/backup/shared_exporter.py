@@ -277,4 +277,4 @@ def _batch(machine: PartitionMachine, index: InstanceIndex, row: RecordRow) -> b
             raise ValueError("it is missing")
     except ValueError as error:
         raise CorruptRow(f"an instance's batch at offset {row.base_offset}: {error}") from error
-    return stored_batch(row, data)
+    return bytes(stored_batch(row, data))

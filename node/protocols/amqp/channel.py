@@ -17,6 +17,7 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 from typing import NamedTuple, Protocol
 
+from cluster.buffers import Buffer
 from node.api.queues.consuming import Disposition
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.consuming import ChannelConsuming
@@ -65,7 +66,7 @@ _PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
 
 # The encoded method, properties and body. Only basic.publish has the last two. A body above the
 # size limit is replaced by its size.
-_Command = tuple[bytes, bytes, bytes | int]
+_Command = tuple[bytes, bytes, Buffer | int]
 
 
 class AmqpModules(NamedTuple):
@@ -192,7 +193,7 @@ class AmqpChannel:
         else:
             self._submit((payload, b"", b""))
 
-    def publish(self, method: bytes, properties: bytes, body: bytes) -> None:
+    def publish(self, method: bytes, properties: bytes, body: Buffer) -> None:
         """Takes a whole message while `is_direct` is true."""
         try:
             waiting = (self._publishing or self.publishing).publish(method, properties, body)
@@ -264,7 +265,7 @@ class AmqpChannel:
             self._fail(failure, method_ids(command[0]))
             return None
 
-    def _execute(self, payload: bytes, properties: bytes, body: bytes | int) -> Waiting:
+    def _execute(self, payload: bytes, properties: bytes, body: Buffer | int) -> Waiting:
         count = self.connection.parts.counted.count
         if properties:  # Only basic.publish has them.
             count("basic.publish")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import cast
-
-from node.base.work.budget import LARGE_BYTES
+from cluster.buffers import VIEW_BYTES_MIN, Buffer
 from node.protocols.amqp.errors import AmqpError, ReplyCode, frame_error
 from node.protocols.amqp.frames import BASIC_CLASS, BODY_FRAME, CONTENT_HEAD, HEADER_FRAME
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
@@ -20,7 +18,7 @@ class PartialMessage:
     def __init__(self, method: bytes) -> None:
         self.method = method
         self.properties = b""
-        self.body = bytearray()
+        self.body: bytes | bytearray = bytearray()
         self.body_size = 0
         self.missing_bytes = 0
         self.held_bytes = len(method)
@@ -29,9 +27,9 @@ class PartialMessage:
     def is_too_large(self) -> bool:
         return self.body_size > MESSAGE_BYTES_MAX
 
-    def whole_body(self) -> bytes:
+    def whole_body(self) -> Buffer:
         """A large body is not copied, because it is only joined into a record or frames."""
-        return bytes(self.body) if self.body_size < LARGE_BYTES else cast("bytes", self.body)
+        return bytes(self.body) if self.body_size < VIEW_BYTES_MIN else memoryview(self.body)
 
     def add(self, kind: int, payload: bytes) -> None:
         """Takes the next frame of the channel. Raises AmqpError."""
@@ -45,7 +43,10 @@ class PartialMessage:
             self.missing_bytes -= len(payload)
             if self.is_too_large:
                 return
-            self.body += payload
+            if len(payload) == self.body_size:
+                self.body = payload
+            else:
+                self.body += payload
         self.held_bytes += len(payload)
 
     def _add_header(self, kind: int, payload: bytes) -> None:

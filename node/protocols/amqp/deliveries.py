@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from cluster.buffers import VIEW_BYTES_MIN
 from node.api.queues.consuming import Consumption, MessageSource, SharedPrefetch, SourcedMessage
 from node.api.queues.ledger import (
     DeliveryLedger,
@@ -193,7 +194,12 @@ class ChannelConsumer:
                 FRAME_END, HEADER_FRAME, channel_number, header_size, BASIC_CLASS, 0, size
             )
             to_body = _TO_BODY.pack(FRAME_END, BODY_FRAME, channel_number, size)
-            frames = b"".join((head, method, header, properties, to_body, body, FRAME_END))
+            if size < VIEW_BYTES_MIN:
+                frames = b"".join((head, method, header, properties, to_body, body, FRAME_END))
+            else:
+                self._channel.send(b"".join((head, method, header, properties, to_body)))
+                self._channel.send(body)
+                frames = FRAME_END
         else:
             content = content_frames(channel_number, properties, body, self._connection.frame_max)
             frames = b"".join((head, method, FRAME_END, content))

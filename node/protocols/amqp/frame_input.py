@@ -6,7 +6,9 @@ A frame has a head with its type, channel and payload size, then the payload, th
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import cast
 
+from cluster.buffers import VIEW_BYTES_MIN
 from node.base.counters import ProtocolCounters
 from node.protocols.amqp.channel import PUBLISH, AmqpChannel
 from node.protocols.amqp.errors import frame_error
@@ -77,7 +79,10 @@ class FrameInput(FrameBuffer):
                 self._needed = size + FRAME_OVERHEAD
                 break
             frames_left -= 1
-            payload = data[start:stop]
+            if size < VIEW_BYTES_MIN or kind != BODY_FRAME:
+                payload = data[start:stop]
+            else:  # A body is only joined into a record, so it need not be copied before.
+                payload = cast("bytes", memoryview(data)[start:stop])
             channel = channels.get(number)
             is_publish = kind == METHOD_FRAME and payload.startswith(PUBLISH)
             if is_publish and channel is not None and channel.is_direct:

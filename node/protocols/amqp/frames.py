@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import struct
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffer
+
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
 METHOD_FRAME = 1
 HEADER_FRAME = 2
@@ -25,7 +27,7 @@ _HEADER_BYTES_MIN = CONTENT_HEAD.size + 2  # with the property flags
 
 def whole_content(
     data: bytes, at: int, channel: int, size_max: int
-) -> tuple[bytes, bytes, int] | None:
+) -> tuple[bytes, Buffer, int] | None:
     """Reads a header frame and one frame with the whole body, after the end marker at `at`.
 
     Returns the properties, the body and the offset of the next frame. For any other input it
@@ -47,14 +49,15 @@ def whole_content(
             return None
     except (struct.error, IndexError):
         return None
-    return data[at + _NEXT_HEADER.size : header_end], data[body_start:body_end], body_end + 1
+    source = data if body_size < VIEW_BYTES_MIN else memoryview(data)
+    return data[at + _NEXT_HEADER.size : header_end], source[body_start:body_end], body_end + 1
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:
     return FRAME_HEAD.pack(kind, channel, len(payload)) + payload + FRAME_END
 
 
-def content_frames(channel: int, properties: bytes, body: bytes, frame_max: int) -> bytes:
+def content_frames(channel: int, properties: bytes, body: Buffer, frame_max: int) -> bytes:
     """Returns the header frame and the body frames. `properties` starts with the property flags."""
     parts: list[bytes | memoryview] = [
         frame(HEADER_FRAME, channel, CONTENT_HEAD.pack(BASIC_CLASS, 0, len(body)) + properties)

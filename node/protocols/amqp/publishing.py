@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from cluster.buffers import Buffer
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.api.transactions.buffer import BufferFull, TransactionBudget, TransactionBuffer
 from node.base.records.wire_fields import JOINED_BYTES_MIN, field_head
@@ -73,7 +74,7 @@ class ChannelPublishing:
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last_parsed: tuple[bytes, bytes, PublishEnvelope | None] = b"", b"", None
 
-    def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
+    def publish(self, method: bytes, properties: bytes, body: Buffer) -> Waiting:
         """Takes a message whose method and properties have not been checked.
 
         `method` is the whole payload of the method frame, so the exchange's length is at index 6.
@@ -142,7 +143,7 @@ class ChannelPublishing:
         return envelope
 
     async def _publish_after_waiting(
-        self, envelope: PublishEnvelope, method: bytes, body: bytes
+        self, envelope: PublishEnvelope, method: bytes, body: Buffer
     ) -> None:
         """The slow path of `publish`: waits for the publisher, for room and for the route."""
         connection = self._channel.connection
@@ -169,11 +170,11 @@ class ChannelPublishing:
         if not publisher.has_room:
             await _wait_as_blocked(self._channel.connection, publisher.room())
 
-    def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: bytes) -> None:
+    def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: Buffer) -> None:
         """Encodes a routed message, and adds it to the transaction or the publisher's batch."""
         # Serialized messages merge by concatenation.
         if len(body) < JOINED_BYTES_MIN:
-            data = Record(value=body).SerializeToString() + envelope.record_fields
+            data = Record(value=bytes(body)).SerializeToString() + envelope.record_fields
         else:
             head = field_head(Record.VALUE_FIELD_NUMBER, len(body))
             data = b"".join((head, body, envelope.record_fields))
@@ -196,7 +197,7 @@ class ChannelPublishing:
         assert self._publisher is not None
         self._publisher.add((message,), tag)
 
-    def _return_frames(self, method: bytes, properties: bytes, body: bytes) -> bytes:
+    def _return_frames(self, method: bytes, properties: bytes, body: Buffer) -> bytes:
         number = self._channel.number
         exchange_and_key = method[6:-1]  # without the ids, the ticket and the flags
         content = content_frames(number, properties, body, self._channel.connection.frame_max)

@@ -245,10 +245,12 @@ class FrameBuffer(ABC):
             skipped = self._skipping
             self._skipping = max(skipped - len(data), 0)
             data = data[skipped:]
-        if self._data or self._later:
-            self._later += data
+        size = len(self._data)
+        begins_or_completes = not size or size < self._needed <= size + len(data)
+        if begins_or_completes and not self._later:
+            self._data += data
         else:
-            self._data = data
+            self._later += data
 
     def advance(self, intake: Intake) -> bool:
         """Takes frames until the intake is stopped. Returns whether it wants another turn.

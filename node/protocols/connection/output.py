@@ -34,6 +34,7 @@ TURN_BYTES_HIGH = 128 << 10
 _UNSENT_BYTES_HIGH = 32 << 10
 _RETRY_S = 0.005
 _RETRY_S_MAX = 1.0
+_VECTORED_BYTES_MIN = 16 << 10  # Frames of this average size are not joined for a write.
 
 Buffer = bytes | bytearray | memoryview
 
@@ -182,7 +183,10 @@ class Output:
             return
         if frames:
             self.sent_bytes += size
-            self._transport.write(b"".join(frames))
+            if size < _VECTORED_BYTES_MIN * len(frames):
+                self._transport.write(b"".join(frames))
+            else:
+                self._transport.writelines(frames)
         if self.is_paused or self._reported_bytes:
             self._report_unsent()
         is_blocked = self.is_paused or self._postponed

@@ -202,13 +202,13 @@ def decode(data: bytes | memoryview) -> c.Command:
     return _DECODERS[kind](getattr(message, kind), stamp)
 
 
-def batch_of(data: bytes | memoryview) -> bytes:
-    """Returns an append's batch as it was produced, without decoding the rest of the entry. Raises
-    UnknownCommand if the entry has no batch."""
+def batch_of(data: bytes | memoryview) -> bytes | memoryview:
+    """Returns an append's batch as a slice of `data`, without decoding the rest of the entry.
+    Raises UnknownCommand if the entry has no batch."""
     batch_start = _header_bytes(data) + _BATCH_HEAD_BYTES
     if batch_start > len(data):
         raise UnknownCommand("a command without batch")
-    return bytes(data[batch_start:])
+    return data[batch_start:]
 
 
 def without_batch(data: bytes) -> bytes:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from cluster.api import Group, NotLeader, Throttled
+from cluster.buffers import Buffers, Encoded
 from cluster.interfaces import Configuration
 from node.partition.commands import Append, Command
 from node.store.replica import codec, retained_entries
@@ -114,19 +115,20 @@ class InstanceGroup:
         return self.store.proposed_bytes - self.store.applied_bytes >= UNAPPLIED_BYTES_MAX
 
     def propose(
-        self, data: bytes, command: Command | None = None, *, expected_term: int = 0
+        self, data: Encoded, command: Command | None = None, *, expected_term: int = 0
     ) -> asyncio.Future[object]:
         """Works like `Group.propose`."""
         if not self.is_leader:
             raise NotLeader("this replica does not lead")
+        head = data.head if isinstance(data, Buffers) else data
         if self.gate is not None:
-            self.gate(data)
+            self.gate(head)
         store = self.store
         unapplied = store.proposed_bytes - store.applied_bytes
         if unapplied >= UNAPPLIED_BYTES_MAX and len(data) > _SMALL_BYTES_MAX:
             raise Throttled(f"{unapplied} bytes wait for a quorum, at most {UNAPPLIED_BYTES_MAX}")
-        command = command or codec.decode(data)
-        header = data[: len(data) - len(command.batch)] if type(command) is Append else data
+        command = command or codec.decode(bytes(data))
+        header = head[: len(data) - len(command.batch)] if type(command) is Append else head
         future = self.host.propose_mergeable(
             InstanceCommand(store.number, command, header),
             merge_commands,

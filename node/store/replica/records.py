@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from cluster.buffers import Buffer
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineReader, EngineSnapshot, LogStore
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import BatchLocation, first_offset_by_bytes
@@ -100,6 +101,10 @@ class PartitionRecords:
 
     def batch(self, row: RecordRow) -> bytes:
         """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
+        return bytes(self.batch_view(row))
+
+    def batch_view(self, row: RecordRow) -> Buffer:
+        """Works like `batch`, but may return a view that keeps the whole entry in memory."""
         why = "it is not stored"
         try:
             if (data := self.command_data(row)) is not None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 
+from cluster.buffers import Buffer
 from node.base.records.ingest import FEATURES
 from node.base.records.sparse import batch_without, columns_without, produced_indexes
 from node.partition.cleanup.due_trims import BatchDue
@@ -49,11 +50,11 @@ def row_columns(row: RecordRow) -> bytes:
     return row.columns[_skipped_slice(row).stop :]
 
 
-def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
+def stored_batch(row: RecordRow, entry_data: Buffer) -> Buffer:
     """Returns the row's records from its entry, which may also hold skipped ones."""
     batch = codec.batch_of(entry_data)
     skipped = row.columns[_skipped_slice(row)]
-    return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
+    return batch_without(bytes(batch), codec.bits_of(skipped)) if skipped else batch
 
 
 def produced_index(row: RecordRow, offset: int) -> int:

@@ -15,6 +15,7 @@ from array import array
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffers, Encoded
 from cluster.interfaces import Entry, EntryKind
 from node.base.records.wire_fields import field_head, fields_of
 from node.partition.commands import Append, Command
@@ -55,14 +56,14 @@ class InstanceCommand(NamedTuple):
         return len(self.header) + (len(self.command.batch) if type(self.command) is Append else 0)
 
 
-def merge_commands(commands: list[InstanceCommand]) -> tuple[bytes, list[Command]]:
+def merge_commands(commands: list[InstanceCommand]) -> tuple[Encoded, list[Command]]:
     """Implements `cluster.proposals.Merge`."""
     first = commands[0]
     if len(commands) > 1 or first.stays_parked:
         return for_instances(commands, None), [addressed.command for addressed in commands]
     batch = first.command.batch if type(first.command) is Append else b""
-    address = ADDRESS.pack(FOR_INSTANCE, first.number)
-    return b"".join((address, first.header, batch)), [first.command]
+    head = ADDRESS.pack(FOR_INSTANCE, first.number) + first.header
+    return head + batch if len(batch) < VIEW_BYTES_MIN else Buffers(head, batch), [first.command]
 
 
 def for_instances(

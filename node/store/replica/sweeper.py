@@ -309,7 +309,7 @@ def _next_rows(
 
 def _without(data: bytes | memoryview, row: RecordRow, removed: int) -> bytes | None:
     """Returns the command without the removed records, or None if a rewrite is not worthwhile."""
-    batch = stored_batch(row, data)
+    batch = bytes(stored_batch(row, data))
     survivors = row.record_count - removed.bit_count()
     if batch_count(batch) == survivors:
         return None

@@ -18,6 +18,7 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.buffers import VIEW_BYTES_MIN
 from cluster.frames import FRAME_BYTES_MAX, Frames, connect
 from cluster.identity import GOOD, Identity, answer_of
 from cluster.interfaces import PeerError
@@ -56,6 +57,19 @@ def test_frames_come_whole_however_the_bytes_are_cut(
         rest = rest[cut:]
     frames.data_received(rest)
     assert got == payloads
+
+
+@pytest.mark.parametrize("read_bytes", [30_000, 70_000, 256_000])
+def test_a_large_frame_is_a_view_that_later_input_leaves_intact(read_bytes):
+    payloads = [b"a" * VIEW_BYTES_MIN, b"small", b"b" * 100_000, b"c" * 300_000]
+    got = []
+    frames = Frames()
+    frames.sink = got.append
+    data = framed(*payloads)
+    for at in range(0, len(data), read_bytes):
+        frames.data_received(data[at : at + read_bytes])
+    assert got == payloads
+    assert list(map(type, got)) == [memoryview, bytes, memoryview, memoryview]
 
 
 def test_a_connection_that_always_has_more_lets_others_have_their_turn() -> None:

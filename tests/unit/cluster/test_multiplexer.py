@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffers
 from cluster.identity import Identity
 from cluster.multiplexer import WINDOW_BYTES, Multiplexer, SharedStream
 from cluster.peer_server import PeerServer
@@ -65,6 +66,19 @@ async def ended(stream: SharedStream) -> str:
             await stream.receive()
     except ConnectionError as error:
         return str(error)
+
+
+async def test_only_a_large_message_refers_to_its_frame():
+    body = os.urandom(VIEW_BYTES_MIN)
+    async with served(echo) as transport:
+        stream = (await transport.services(2)).open()
+        for _ in range(2):  # Only the second pair is certain to share a frame.
+            stream.send(1, b"small")
+            stream.send(2, Buffers(b"head", memoryview(body), b"tail"))
+            _, small = await stream.receive()
+            _, large = await stream.receive()
+            assert (type(small), small) == (bytes, b"small")
+            assert (type(large), large) == (memoryview, b"head" + body + b"tail")
 
 
 async def test_streams_asked_for_at_once_share_one_connection() -> None:

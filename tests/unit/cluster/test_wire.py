@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.buffers import Buffers
 from cluster.interfaces import (
     CatchUpChunk,
     CatchUpRequest,
@@ -331,6 +332,15 @@ def test_an_entry_survives_and_is_stored_as_written_down(
     assert (decoded.term, decoded.kind, decoded.size, decoded.data) == (term, kind, len(data), data)
     crc = zlib.crc32(data, zlib.crc32(struct.pack("<BQQ", kind, term, index)))
     assert entry.encoded == struct.pack("<BIQ", kind, crc, term) + data
+
+
+def test_an_entry_from_buffers_has_the_checksum_of_zlib():
+    body = bytes(range(251)) * 400
+    data = Buffers(b"head", memoryview(body))
+    entry = Entry.create(index=3, term=2, kind=EntryKind.COMMAND, data=data)
+    crc = zlib.crc32(struct.pack("<BQQ", EntryKind.COMMAND, 2, 3) + b"head" + body)
+    assert entry.encoded == struct.pack("<BIQ", EntryKind.COMMAND, crc, 2) + b"head" + body
+    assert Entry.decode(3, entry.encoded).size == entry.size == len(data)
 
 
 @pytest.mark.parametrize("data", [b"", bytes(HEADER_BYTES), b"\x01" * (HEADER_BYTES - 1)])

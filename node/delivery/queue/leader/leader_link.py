@@ -18,11 +18,13 @@ from functools import partial
 from typing import Any
 
 from cluster.api import NotLeader
+from cluster.buffers import VIEW_BYTES_MIN
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.loop_pass import Stage, running_pass
 from cluster.pump import Pump, Wait, wait_for
 from cluster.tasks import TaskGroup
 from node.base.rpc.errors import RequestRefused, refused_of
+from node.base.rpc.large_delivery import LargeDelivery, LinkResponse
 from node.base.work.budget import LARGE_BYTES, TURN_BYTES
 from node.delivery.queue.leader.queue_leader import QueueLeader
 from node.delivery.queue.leader.registered_pulls import RegisteredPull
@@ -37,10 +39,11 @@ from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_bytes, row_features
 from node.store.storage.record_index import RecordRow
 from node.v1 import consume_pb2 as pb
+from node.v1 import wire_pb2 as wire
 
 FindQueue = Callable[[int, str], QueueLeader]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
-HandleResponse = Callable[[pb.ConsumeLinkResponse], Wait | None]
+HandleResponse = Callable[[LinkResponse], Wait | None]
 _Outcomes = asyncio.Future[bytes]
 
 _BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
@@ -337,11 +340,14 @@ class AttachedPartition:
             return partial(_hand_over_slowly, response, handle)
         return handle(response)
 
-    async def next_response(self) -> pb.ConsumeLinkResponse | None:
+    async def next_delivery(self) -> wire.Delivery | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
-        responses: list[pb.ConsumeLinkResponse] = []
+        responses: list[LinkResponse] = []
         await wait_for(self.deliver(self.consumer.next_lease(), responses.append))
-        return responses[0] if responses else None
+        if not responses:
+            return None
+        response = responses[0]
+        return response.joined() if isinstance(response, LargeDelivery) else response.delivery
 
     async def _deliver_paced(self, lease_id: int, handle: HandleResponse, size: int) -> None:
         await self.leader.reader.budget.reserve(size / TURN_BYTES)
@@ -355,7 +361,7 @@ class AttachedPartition:
         else:
             self.consumer.detach(refused_of(error))
 
-    def _delivery(self, lease_id: int, lease: Lease, stored: RecordRow) -> pb.ConsumeLinkResponse:
+    def _delivery(self, lease_id: int, lease: Lease, stored: RecordRow) -> LinkResponse:
         consumer = self.consumer
         replica = self.leader.local.store
         reader = self.leader.reader
@@ -375,7 +381,6 @@ class AttachedPartition:
         delivery.base_offset = base_offset
         delivery.next_offset = last_offset + 1
         delivery.append_time_ms = stored.append_time_ms
-        delivery.batch = batch
         delivery.leader_epoch = self.leader.local.group.term
         delivery.topic_id = self.leader.topic_id
         for first, last in leased:
@@ -386,10 +391,13 @@ class AttachedPartition:
                 failed_attempts=history.failed_attempts,
                 first_delivered_at_ms=history.first_delivered_at_ms,
             )
+        if len(batch) >= VIEW_BYTES_MIN:
+            return LargeDelivery(delivery, batch)
+        delivery.batch = bytes(batch)
         return response
 
 
-async def _hand_over_slowly(response: pb.ConsumeLinkResponse, handle: HandleResponse) -> None:
+async def _hand_over_slowly(response: LinkResponse, handle: HandleResponse) -> None:
     await asyncio.sleep(0)
     await wait_for(handle(response))
     for _ in range(_SENDING_ITERATIONS):

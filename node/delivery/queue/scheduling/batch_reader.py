@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
+from cluster.buffers import Buffer
 from node.base.filters.subjects import SubjectTrie, matches_subject
 from node.base.records.batches import BatchCutter
 from node.base.records.compression import decompressed
@@ -153,8 +154,11 @@ class BatchReader:
         return len(batch.data)
 
     def batch(self, stored: RecordRow) -> bytes:
+        return bytes(self.batch_view(stored))
+
+    def batch_view(self, stored: RecordRow) -> Buffer:
         if stored.base_offset >= self.store.machine.local_offset:
-            return self.store.batch(stored)
+            return self.store.batch_view(stored)
         self.load(stored)
         return self._cache.get(self._owner, stored.base_offset).data or b""
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import chain
 
+from cluster.buffers import Buffer
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.base.records.compression import as_sent, decompressed_bytes
 from node.delivery.queue.scheduling.batch_reader import BatchReader
@@ -102,14 +103,15 @@ def leased_batch(
     row: RecordRow,
     reader: BatchReader,
     limits: ReceiveLimits,
-) -> tuple[int, bytes]:
+) -> tuple[int, Buffer]:
     """Returns the base offset and the batch to send. That is the whole stored batch if at least
     half of its records are leased, and otherwise only the lease's `ranges` of offsets."""
     base_offset = row.base_offset
     is_whole = 2 * lease.bits.bit_count() >= row.record_count
-    batch = reader.batch(row) if is_whole else b""
+    batch = reader.batch_view(row) if is_whole else b""
     if is_whole and limits.needs_conversion(row_features(row)):
-        batch = reader.budget.measure(partial(as_sent, batch, accepts_zstd=limits.accepts_zstd))
+        convert = partial(as_sent, bytes(batch), accepts_zstd=limits.accepts_zstd)
+        batch = reader.budget.measure(convert)
     if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
         spans = [range(first - base_offset, last + 1 - base_offset) for first, last in ranges]
         batch = reader.select(row, spans[0] if len(spans) == 1 else list(chain(*spans)))

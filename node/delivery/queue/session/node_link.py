@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
+from node.base.rpc.large_delivery import LinkResponse
 from node.delivery.queue.leader.leader_link import HandleResponse, LeaderLink
 from node.delivery.queue.leader.settle_calls import AckTerms
 from node.v1 import consume_pb2 as pb
@@ -33,7 +34,7 @@ class NodeLink:
 
     node_id: int
     stream: LinkStream
-    received: Callable[[NodeLink, pb.ConsumeLinkResponse], Wait | None]
+    received: Callable[[NodeLink, LinkResponse], Wait | None]
     ended: Callable[[NodeLink], None]
     tasks: TaskGroup
 

@@ -487,9 +487,8 @@ class PullService:
         consumer = attached.consumer
         bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
-            if (response := await attached.next_response()) is None:
+            if (delivery := await attached.next_delivery()) is None:
                 continue
-            delivery = response.delivery
             if has_receipts:
                 delivery.receipts.extend(receipts_of(leader.queue.subscription_id, delivery))
             size = delivery.ByteSize()

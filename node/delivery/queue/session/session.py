@@ -20,12 +20,14 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from cluster.api import Leadership
+from cluster.buffers import Buffer
 from cluster.pump import Wait
 from cluster.tasks import TaskGroup
 from node.base.background.timing import wait_until
 from node.base.background.weak import ignore
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.large_delivery import LargeDelivery, LinkResponse
 from node.delivery.consumer_stream import WINDOW_BYTES
 from node.delivery.queue.session.credit import CreditAllocator
 from node.delivery.queue.session.demand import DemandPool
@@ -67,7 +69,8 @@ class _Phase(Enum):
 class SessionCallbacks(NamedTuple):
     """Holds the functions through which a session reports to its owner."""
 
-    deliver: Callable[[wire.Delivery], Wait | None]  # A returned wait blocks the leader's link.
+    # A large batch comes beside its delivery. A returned wait blocks the leader's link.
+    deliver: Callable[[wire.Delivery, Buffer | None], Wait | None]
     status: Callable[[int, Error | None], None]  # A partition has an error, or has recovered.
     lost: Callable[[RequestRefused], None]  # The session cannot go on, and must be stopped.
     skipped: Callable[[wire.RecordSkipped], None] = ignore
@@ -309,8 +312,14 @@ class QueueSession:
         self._start_attaching(served, _ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
         self._callbacks.changed()
 
-    def _handle_response(self, link: NodeLink, response: own.ConsumeLinkResponse) -> Wait | None:
-        kind = response.WhichOneof("response")
+    def _handle_response(self, link: NodeLink, response: LinkResponse) -> Wait | None:
+        kind: str | None
+        if isinstance(response, LargeDelivery):
+            kind = "delivery"
+            large_batch = response.batch
+        else:
+            kind = response.WhichOneof("response")
+            large_batch = None
         if kind is None:
             return None
         event = getattr(response, kind)
@@ -323,7 +332,7 @@ class QueueSession:
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
-                return self._callbacks.deliver(event)
+                return self._callbacks.deliver(event, large_batch)
             case "state":
                 if served.is_error_reported:
                     served.is_error_reported = False

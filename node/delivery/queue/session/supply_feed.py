@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
 from node.base.background.timing import QUICK_RETRY_S, Timer, wait_at_most
+from node.base.rpc.large_delivery import LinkResponse
 from node.delivery.queue.session.demand import DemandPool
 from node.delivery.queue.session.long_poll import PollRegistrar
 from node.delivery.queue.session.node_link import LinkStream, NodeLink
@@ -181,7 +182,8 @@ class _SupplyFeed:
             link.send(open=pb.OpenConsumer(subscription_id=self.subscription_id))
         self._links[node_id].send(watch=pb.WatchSupply(partition=partition, group_id=group_id))
 
-    def _received(self, link: NodeLink, response: pb.ConsumeLinkResponse) -> None:
+    def _received(self, link: NodeLink, response: LinkResponse) -> None:
+        assert isinstance(response, pb.ConsumeLinkResponse), "a watching link gets no deliveries"
         if response.HasField("detached"):
             self._stop_watching(link, response.detached.partition)
         elif response.HasField("supply") and self._leads(link, response.supply.partition):

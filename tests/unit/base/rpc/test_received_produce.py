@@ -9,8 +9,15 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.buffers import VIEW_BYTES_MIN
 from node.base.rpc import produce_request as received_produce
-from node.base.rpc.produce_request import ReceivedProduce, received_call, received_message
+from node.base.rpc.produce_request import (
+    OutgoingProduce,
+    ReceivedProduce,
+    encode_forwarded,
+    received_call,
+    received_message,
+)
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
@@ -43,6 +50,18 @@ def test_a_large_request_is_what_the_library_says(
     received = received_message(message.SerializeToString())
     assert same(received, request)
     assert received.leader_term == leader_term
+
+
+@given(REQUESTS, NUMBERS, st.sampled_from([1, VIEW_BYTES_MIN - 1, VIEW_BYTES_MIN, 3 << 20]))
+def test_a_forwarded_request_is_what_the_library_would_send(request, leader_term, size):
+    request.batch = b"x" * size
+    expected = forward.ForwardedProduce(produce=request, leader_term=leader_term)
+    message = forward.ForwardedProduce(produce=request, leader_term=leader_term)
+    message.produce.ClearField("batch")
+    data = bytes(encode_forwarded(OutgoingProduce(message, memoryview(request.batch))))
+    assert forward.ForwardedProduce.FromString(data) == expected
+    received = received_message(memoryview(data))
+    assert (received.batch, received.leader_term) == (request.batch, leader_term)
 
 
 @given(st.binary(max_size=60), st.integers(0, 40))
