@@ -14,6 +14,7 @@ from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
+from node.base.rpc.large_delivery import LargeDelivery
 from node.log.read.fetch import ASK_S, FetchService
 from node.log.read.fetch import FetchedPartition as FetchedPartition
 from node.log.read.newest import NewestRecords
@@ -67,7 +68,7 @@ class LogReadingApi:
 
     async def read(
         self, fetched: FetchedPartition, context: RequestContext, bytes_max: int
-    ) -> list[wire.Delivery]:
+    ) -> Sequence[wire.Delivery | LargeDelivery]:
         """Reads a partition that `wait` has accepted; see `FetchService.read`."""
         with AS_REFUSALS:
             if context.authorizer is not None:  # The right may have ended during the wait.

@@ -77,7 +77,7 @@ def kafka_append(kafka_batch: bytes, record_count: int, list_bytes: int) -> Appe
     return Append(UNSTAMPED, batch, record_count, features=FEATURES["compression"] | KAFKA_ENCODED)
 
 
-def kafka_batch_in(batch: bytes) -> StoredKafkaBatch | None:
+def kafka_batch_in(batch: bytes | memoryview) -> StoredKafkaBatch | None:
     """Returns the Kafka batch without copying it, or None if the stored batch has another
     encoding."""
     view = memoryview(batch)
@@ -85,7 +85,7 @@ def kafka_batch_in(batch: bytes) -> StoredKafkaBatch | None:
         for number, begin, value_at, end in islice(fields_of(view), _FIELDS_UP_TO_BODY):
             if number == _BODY_FIELD:
                 # A client may repeat a field, and only the last one counts.
-                envelope = wire.OpaqueRecordBatch.FromString(batch[:begin] + batch[end:])
+                envelope = wire.OpaqueRecordBatch.FromString(b"".join((view[:begin], view[end:])))
                 if envelope.codec != CODEC_KAFKA:
                     return None
                 return StoredKafkaBatch(view[value_at:end], envelope.features)

@@ -28,10 +28,10 @@ _COUNT_TAG = b"\x10"  # of RecordBatch.record_count, with which a node begins ev
 _TIME_COLUMNS = ("deliver_at_ms", "delay_ms", "expires_at_ms", "ttl_ms")
 
 
-def batch_count(batch: bytes) -> int | None:
+def batch_count(batch: bytes | memoryview) -> int | None:
     """Returns the number of records without parsing the batch. It is None if the batch does not
     begin with that number, and is therefore as its producer wrote it."""
-    if not batch.startswith(_COUNT_TAG):
+    if batch[:1] != _COUNT_TAG:
         return None if batch else 0  # a restore stores empty batches in place of removed ones
     count = 0
     for number, byte in enumerate(batch[1:4]):  # The count is a varint of up to three bytes.
@@ -41,7 +41,7 @@ def batch_count(batch: bytes) -> int | None:
     return count
 
 
-def is_dense(batch: bytes, span: int) -> bool:
+def is_dense(batch: bytes | memoryview, span: int) -> bool:
     """Returns True if the batch certainly has a record at each of `span` offsets."""
     return batch_count(batch) in (None, span)
 

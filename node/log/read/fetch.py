@@ -23,6 +23,7 @@ from cluster.tasks import TaskGroup
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.fan_out import ask_all
+from node.base.rpc.large_delivery import LargeDelivery
 from node.log.read.local import TURN_BYTES, Cursor, LocalSource, check_cached, local_voter
 from node.log.read.offsets import Offsets
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits
@@ -162,7 +163,7 @@ class FetchService:
 
     async def read(
         self, fetched: FetchedPartition, call: Call, bytes_max: int
-    ) -> list[wire.Delivery]:
+    ) -> Sequence[wire.Delivery | LargeDelivery]:
         """Returns the next batches in any encoding, about one turn or `bytes_max` of them.
 
         It advances the offset unless nothing more can be read for now. Raises RequestRefused.
@@ -360,7 +361,7 @@ class FetchService:
 
     async def _read_local(
         self, fetched: FetchedPartition, local: LocalReplica, bytes_max: int
-    ) -> list[wire.Delivery]:
+    ) -> list[wire.Delivery | LargeDelivery]:
         assert fetched.topic is not None
         self._update_bounds(fetched, local)  # Retention may have passed the offset meanwhile.
         if fetched.refused is not None or fetched.offset >= fetched.readable_in(local):
@@ -371,7 +372,7 @@ class FetchService:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, fetched.offset, bytes_max)
             source = LocalSource(cursor, local, fetched.topic.topic_id, _AS_STORED)
-            responses = source.take()
+            responses = source.take_uncopied()
         except NotCached:
             return []  # The next fetch waits for it.
         except (CorruptEntry, CorruptRow) as error:
@@ -381,7 +382,13 @@ class FetchService:
         records = cursor.next_offset - fetched.offset
         self._router.load.delivered(fetched.group_id, records, has_backlog=source.has_more)
         fetched.offset = cursor.next_offset
-        return [response.delivery for response in responses if response.HasField("delivery")]
+        deliveries: list[wire.Delivery | LargeDelivery] = []
+        for response in responses:
+            if isinstance(response, LargeDelivery):
+                deliveries.append(response)
+            elif response.HasField("delivery"):
+                deliveries.append(response.delivery)
+        return deliveries
 
     async def _read_remote(
         self, fetched: FetchedPartition, call: Call, bytes_max: int

@@ -6,14 +6,16 @@ needs no check of leadership, and is unaffected by elections.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from cluster.buffers import VIEW_BYTES_MIN, Buffer
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.base.background.timing import backoff_s
 from node.base.records.batches import pieces
 from node.base.records.compression import as_sent, decompressed_bytes
 from node.base.records.sparse import is_dense, offset_deltas_of, surviving
+from node.base.rpc.large_delivery import LargeDelivery
 from node.log.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import inclusive_ranges
@@ -31,6 +33,8 @@ _ENVELOPE_BYTES = 256
 _PAUSE_S = 0.02
 _PAUSE_S_MAX = 0.5
 _UNLIMITED = ReceiveLimits(MESSAGE_BYTES_MAX, accepts_zstd=False)
+
+_Taken = wire.ReadResponse | LargeDelivery
 
 
 @dataclass(slots=True, eq=False)
@@ -88,6 +92,13 @@ class LocalSource:
     def take(self) -> list[wire.ReadResponse]:
         """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
         or CorruptRow only when all records before the unreadable batch have been returned."""
+        return [
+            _joined(taken) if isinstance(taken, LargeDelivery) else taken
+            for taken in self.take_uncopied()
+        ]
+
+    def take_uncopied(self) -> Sequence[_Taken]:
+        """Works like `take`, but leaves each large batch beside its delivery."""
         cursor = self.cursor
         machine = self.local.store.machine
         # This replica filters the aborted records, so only its own stable offset is safe.
@@ -95,7 +106,7 @@ class LocalSource:
         begin = machine.live_offset(cursor.next_offset)
         until = cursor.until
         end = readable if until is None else min(readable, until)
-        responses: list[wire.ReadResponse] = []
+        responses: list[_Taken] = []
         position = begin
         size = 0
         try:
@@ -129,23 +140,22 @@ class LocalSource:
         stored_id = Columns.FromString(row_columns(row)).subscription_id
         return self.local.store.machine.mirror.addressee(stored_id) == self.cursor.addressee
 
-    def _batch(self, row: RecordRow) -> tuple[bytes, int]:
+    def _batch(self, row: RecordRow) -> tuple[Buffer, int]:
         """Returns the batch as it is sent, and the bytes that this has processed, which may be
         thousands of times its stored size."""
-        batch = self.local.store.batch(row)
+        batch = self.local.store.batch_view(row)
         if self._limits.needs_conversion(row_features(row)):
-            return as_sent(batch, accepts_zstd=self._limits.accepts_zstd), decompressed_bytes(batch)
+            converted = as_sent(bytes(batch), accepts_zstd=self._limits.accepts_zstd)
+            return converted, decompressed_bytes(batch)
         return batch, len(batch)
 
-    def _responses(
-        self, row: RecordRow, batch: bytes, first: int, end: int
-    ) -> list[wire.ReadResponse]:
+    def _responses(self, row: RecordRow, batch: Buffer, first: int, end: int) -> list[_Taken]:
         """Returns the visible records of the batch from `first` up to, but excluding, `end`."""
         machine = self.local.store.machine
         removed = machine.compacted.bits(row.base_offset, row.record_count)
         if removed or not is_dense(batch, row.record_count):
             # Cut out the removed records, and narrow the row to the span of the remaining ones.
-            first_surviving, batch = surviving(batch, removed)
+            first_surviving, batch = surviving(bytes(batch), removed)
             if first_surviving is None:
                 return []
             row = row._replace(
@@ -158,14 +168,12 @@ class LocalSource:
                 return []
         if not machine.redrives.is_used:
             return self._deliveries(row, batch, first, end)
-        responses: list[wire.ReadResponse] = []
+        responses: list[_Taken] = []
         for begin, last in inclusive_ranges(first, machine.redrives.present(first, end - first)):
             responses += self._deliveries(row, batch, begin, last + 1)
         return responses
 
-    def _deliveries(
-        self, row: RecordRow, batch: bytes, first: int, end: int
-    ) -> list[wire.ReadResponse]:
+    def _deliveries(self, row: RecordRow, batch: Buffer, first: int, end: int) -> list[_Taken]:
         """Returns the batch unchanged if possible, and otherwise cuts it."""
         response = wire.ReadResponse()
         delivery = response.delivery  # Filling it in place avoids a copy of the batch.
@@ -173,13 +181,22 @@ class LocalSource:
         delivery.base_offset = row.base_offset
         delivery.next_offset = row.next_offset
         delivery.append_time_ms = row.append_time_ms
-        delivery.batch = batch
         delivery.leader_epoch = self.local.group.term
         delivery.topic_id = self._topic_id
         is_whole = end - first == row.record_count
-        if is_whole and len(batch) + _ENVELOPE_BYTES <= self._limits.message_bytes_max:
+        is_unchanged = is_whole and len(batch) + _ENVELOPE_BYTES <= self._limits.message_bytes_max
+        if is_unchanged and len(batch) >= VIEW_BYTES_MIN:
+            return [LargeDelivery(delivery, batch)]
+        delivery.batch = bytes(batch)
+        if is_unchanged:
             return [response]
         return list(cut_delivery(delivery, first=first, end=end, limits=self._limits))
+
+
+def _joined(large: LargeDelivery) -> wire.ReadResponse:
+    response = wire.ReadResponse(delivery=large.delivery)
+    response.delivery.batch = bytes(large.batch)
+    return response
 
 
 def check_cached(local: LocalReplica, offset: int) -> None:

@@ -27,6 +27,7 @@ from node.base.background.weak import ignore
 from node.base.records.compression import decompressed
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
+from node.base.rpc.large_delivery import LargeDelivery
 from node.base.work.pace import pause_if_due
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.batches.batch_encoder import encode_steps, gap_marker, unchanged_parts
@@ -341,13 +342,17 @@ class KafkaFetch(KafkaModule):
             return [gap_marker(partition.offset)]
         return batches
 
-    async def _encode(self, delivery: wire.Delivery, version: int) -> tuple[Parts, int, int]:
+    async def _encode(
+        self, read: wire.Delivery | LargeDelivery, version: int
+    ) -> tuple[Parts, int, int]:
         """Returns a delivery as Kafka batches, its number of records and the bytes processed."""
         allows_zstd = version >= _FIRST_ZSTD_VERSION
-        batch = delivery.batch
+        delivery = read.delivery if isinstance(read, LargeDelivery) else read
+        batch = read.batch
         if parts := unchanged_parts(delivery, batch, allows_zstd=allows_zstd):
             return parts, delivery.next_offset - delivery.base_offset, len(batch)
-        if (plain := decompressed(batch)) is not batch:
+        plain = decompressed(bytes(batch))
+        if plain is not batch or delivery is not read:
             delivery.batch = plain
         del batch, plain  # Encoding pauses, and has a copy of its own.
         offsets, size = offsets_and_size(delivery)

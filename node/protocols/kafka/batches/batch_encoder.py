@@ -127,7 +127,7 @@ def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterat
 
 
 def unchanged_parts(
-    delivery: wire.Delivery, batch: bytes, *, allows_zstd: bool
+    delivery: wire.Delivery, batch: bytes | memoryview, *, allows_zstd: bool
 ) -> list[bytes | memoryview] | None:
     """Returns the parts of the Kafka batch if `batch`, which is that of the delivery, was stored as
     it arrived. Only its header is set. Returns None for a batch that has to be encoded."""
