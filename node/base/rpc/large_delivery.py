@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers, Encoded
+from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers
 from node.base.records.wire_fields import field_head, split_field
 from node.v1 import wire_pb2 as wire
 from node.v1.consume_pb2 import ConsumeLinkResponse
@@ -29,17 +29,15 @@ class LargeDelivery(NamedTuple):
         self.delivery.batch = bytes(self.batch)
         return self.delivery
 
+    def SerializeToString(self) -> Buffers:
+        """Encodes a ConsumeLinkResponse, like that message's own method."""
+        batch_head = field_head(_BATCH, len(self.batch))
+        rest = self.delivery.SerializeToString()
+        size = len(batch_head) + len(self.batch) + len(rest)
+        return Buffers(field_head(_DELIVERY, size) + batch_head, self.batch, rest)
+
 
 LinkResponse = ConsumeLinkResponse | LargeDelivery
-
-
-def encode_link_response(response: LinkResponse) -> Encoded:
-    if not isinstance(response, LargeDelivery):
-        return response.SerializeToString()
-    batch_head = field_head(_BATCH, len(response.batch))
-    rest = response.delivery.SerializeToString()
-    size = len(batch_head) + len(response.batch) + len(rest)
-    return Buffers(field_head(_DELIVERY, size) + batch_head, response.batch, rest)
 
 
 def decode_link_response(data: Buffer) -> LinkResponse:

@@ -5,13 +5,12 @@ They use the messages of proto/node/v1/wire.proto, in which a batch is opaque by
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, cast
+from operator import methodcaller
+from typing import Any
 
-from cluster.buffers import Encoded
-from node.base.rpc.large_delivery import LinkResponse, decode_link_response, encode_link_response
-from node.base.rpc.produce_request import encode_forwarded, received_call, received_message
+from node.base.rpc.large_delivery import LinkResponse, decode_link_response
+from node.base.rpc.produce_request import received_call, received_message
 from node.v1 import consume_pb2 as consume
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
@@ -20,17 +19,14 @@ from quorumq.v1 import messaging_pb2 as pb
 
 _MESSAGING = "/quorumq.v1.MessagingService/"
 _INTERNAL = "/node.v1.Internal/"
+# It also encodes a LargeProduce or LargeDelivery, into Buffers, which only a peer stream can send.
+_serialize = methodcaller("SerializeToString")
 
 
 def _produce_stream(service: str, request: type[Any]) -> Method[Any, Any]:
     path = service + "ProduceStream"
     plain = method(path, Kind.BIDI_STREAM, request, wire.ProduceStreamResponse)
     return replace(plain, decode_request=received_message)
-
-
-def _for_peers(encode: Callable[[Any], Encoded]) -> Callable[[Any], bytes]:
-    """A stream between nodes, unlike gRPC, also sends a message that consists of Buffers."""
-    return cast("Callable[[Any], bytes]", encode)
 
 
 # The requests of the three produce methods are decoded as ReceivedProduce.
@@ -46,7 +42,7 @@ PULL = method(_MESSAGING + "Pull", Kind.UNARY, pb.PullRequest, wire.PullResponse
 # A node never forwards these requests again, so they cannot loop.
 FORWARDED_PRODUCE = replace(
     _produce_stream(_INTERNAL, forward.ForwardedProduce),
-    encode_request=_for_peers(encode_forwarded),
+    encode_request=_serialize,
 )
 FORWARDED_READ = method(_INTERNAL + "Read", Kind.SERVER_STREAM, pb.ReadRequest, wire.ReadResponse)
 FORWARDED_CONSUME: Method[consume.ConsumeLinkRequest, LinkResponse] = Method(
@@ -54,6 +50,6 @@ FORWARDED_CONSUME: Method[consume.ConsumeLinkRequest, LinkResponse] = Method(
     Kind.BIDI_STREAM,
     consume.ConsumeLinkRequest.SerializeToString,
     consume.ConsumeLinkRequest.FromString,
-    _for_peers(encode_link_response),
+    _serialize,
     decode_link_response,
 )

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from cluster.buffers import VIEW_BYTES_MIN, Buffer, Buffers, Encoded
+from cluster.buffers import Buffer, Buffers
 from node.base.records.ingest import Ingested
 from node.base.records.wire_fields import field_head, fields_of
 from node.v1 import forward_pb2 as forward
@@ -37,22 +37,21 @@ class ReceivedProduce(NamedTuple):
     ingested: Ingested | None = None  # set if an adapter on this node has validated the batch
 
 
-class OutgoingProduce(NamedTuple):
-    """Holds a request for another node, and the batch that the request still lacks."""
+class LargeProduce(NamedTuple):
+    """Stands for a ForwardedProduce whose batch is beside its request."""
 
-    message: forward.ForwardedProduce
+    produce: wire.ProduceRequest
     batch: Buffer
+    leader_term: int
+
+    def SerializeToString(self) -> Buffers:
+        term = forward.ForwardedProduce(leader_term=self.leader_term).SerializeToString()
+        request = self.produce.SerializeToString() + field_head(_BATCH, len(self.batch))
+        size = len(request) + len(self.batch)
+        return Buffers(term + field_head(_PRODUCE, size) + request, self.batch)
 
 
-def encode_forwarded(outgoing: OutgoingProduce) -> Encoded:
-    """Encodes a ForwardedProduce. A large batch is not copied."""
-    message, batch = outgoing
-    if len(batch) < VIEW_BYTES_MIN:
-        message.produce.batch = bytes(batch)
-        return message.SerializeToString()
-    term = forward.ForwardedProduce(leader_term=message.leader_term).SerializeToString()
-    request = message.produce.SerializeToString() + field_head(_BATCH, len(batch))
-    return Buffers(term + field_head(_PRODUCE, len(request) + len(batch)) + request, batch)
+OutgoingProduce = forward.ForwardedProduce | LargeProduce
 
 
 def received_call(data: bytes) -> ReceivedProduce:

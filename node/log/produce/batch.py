@@ -13,10 +13,11 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
+from cluster.buffers import VIEW_BYTES_MIN
 from node.base.records.compression import COMPRESSED, as_sent, decompressed, is_sent_as_stored
 from node.base.records.ingest import BatchRefused, Ingested, ingest, ingest_lone, ingest_steps
 from node.base.records.timestamps import APPEND_TIMED, mark_batch
-from node.base.rpc.produce_request import OutgoingProduce
+from node.base.rpc.produce_request import LargeProduce, OutgoingProduce
 from node.base.work.steps import Steps
 from node.partition import commands
 from node.partition.commands import Append, ProducerSequence, TransactionRef
@@ -203,4 +204,8 @@ class ProducedBatch:
             if self.transaction is not None:
                 producer.transaction = codec.encode_transaction(self.transaction)
                 producer.commits_transaction = self.commits
-        return OutgoingProduce(forwarded, self._as_forwarded())
+        batch = self._as_forwarded()
+        if len(batch) >= VIEW_BYTES_MIN:
+            return LargeProduce(request, batch, leader_term)
+        request.batch = bytes(batch)
+        return forwarded

@@ -45,7 +45,7 @@ class ForwardingLink:
         self._last_id += 1
         self._unanswered[self._last_id] = size, answered
         self._unanswered_bytes += size
-        request.message.produce.request_id = self._last_id
+        request.produce.request_id = self._last_id
         self._stream.send(request)
 
     async def run(self) -> str:

@@ -5,7 +5,7 @@ import pytest
 from google.protobuf.message import DecodeError
 
 from cluster.buffers import VIEW_BYTES_MIN
-from node.base.rpc.large_delivery import LargeDelivery, decode_link_response, encode_link_response
+from node.base.rpc.large_delivery import LargeDelivery, decode_link_response
 from node.v1 import wire_pb2 as wire
 from node.v1.consume_pb2 import ConsumeLinkResponse
 
@@ -17,7 +17,7 @@ def delivery(**fields):
 
 
 def encoded(**fields):
-    return bytes(encode_link_response(LargeDelivery(delivery(**fields), memoryview(BATCH))))
+    return bytes(LargeDelivery(delivery(**fields), memoryview(BATCH)).SerializeToString())
 
 
 def test_the_library_parses_a_large_delivery():

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 from cluster.buffers import VIEW_BYTES_MIN
 from node.base.rpc import produce_request as received_produce
 from node.base.rpc.produce_request import (
-    OutgoingProduce,
+    LargeProduce,
     ReceivedProduce,
-    encode_forwarded,
     received_call,
     received_message,
 )
@@ -52,16 +51,16 @@ def test_a_large_request_is_what_the_library_says(
     assert received.leader_term == leader_term
 
 
-@given(REQUESTS, NUMBERS, st.sampled_from([1, VIEW_BYTES_MIN - 1, VIEW_BYTES_MIN, 3 << 20]))
+@given(REQUESTS, NUMBERS, st.sampled_from([VIEW_BYTES_MIN, 3 << 20]))
 def test_a_forwarded_request_is_what_the_library_would_send(request, leader_term, size):
-    request.batch = b"x" * size
+    batch = b"x" * size
+    request.batch = batch
     expected = forward.ForwardedProduce(produce=request, leader_term=leader_term)
-    message = forward.ForwardedProduce(produce=request, leader_term=leader_term)
-    message.produce.ClearField("batch")
-    data = bytes(encode_forwarded(OutgoingProduce(message, memoryview(request.batch))))
+    request.ClearField("batch")
+    data = bytes(LargeProduce(request, memoryview(batch), leader_term).SerializeToString())
     assert forward.ForwardedProduce.FromString(data) == expected
     received = received_message(memoryview(data))
-    assert (received.batch, received.leader_term) == (request.batch, leader_term)
+    assert (received.batch, received.leader_term) == (batch, leader_term)
 
 
 @given(st.binary(max_size=60), st.integers(0, 40))
