@@ -46,7 +46,8 @@ _CATALOG_MACHINE = _each(
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.
 PURE = {
-    ("cluster.raft",): (),
+    ("cluster.buffers",): (),
+    ("cluster.raft",): ("cluster.buffers",),
     ("cluster.features",): (),
     ("cluster.pages",): (),
     _CONTROLLER_MACHINE: ("cluster.raft", "cluster.features", "cluster.pages"),
@@ -67,7 +68,10 @@ RESTRICTED = {
         *("node.api", "node.base", "cluster.loop_pass", "cluster.tasks"),
         *(*_TLS, "quorumq.v1"),
     ),
-    "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
+    "node.protocols": (
+        *("node.api", "node.base", "node.v1", "cluster.buffers", "cluster.tasks"),
+        *(*_TLS, "quorumq"),
+    ),
     "node.store.storage": (
         "node.base",
         "node.v1",
@@ -89,6 +93,8 @@ RESTRICTED = {
 }
 
 EXCEPTIONS = {
+    # It computes the same checksum as the standard library.
+    ("cluster.raft.messages",): ("zlib_ng",),
     # These tables store their rows as protobuf messages.
     _each(
         "node.partition", "coordinator group_rows mirrors mqtt_session redis_groups redis_streams"
@@ -129,7 +135,7 @@ EXCEPTIONS = {
 
 # The third-party libraries of each package, apart from protobuf.
 LIBRARIES = {
-    "cluster": "grpc google_crc32c zlib_ng",
+    "cluster": "grpc google_crc32c",
     "node.cli": "click rich uvloop",
     "node.cli.definitions.document": "yaml",
     "node.store.objects": "boto3 botocore urllib3",
