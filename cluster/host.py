@@ -542,7 +542,8 @@ class Host:
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
-        self._continue_first_election(group)
+        if group.preferred_nodes is not None:
+            self._continue_first_election(group)
         if group.tick():
             self._open_bytes += ROW_BYTES
         if self._ticks % _LAGGARD_TICKS == 0:

@@ -129,11 +129,12 @@ class InstanceGroup:
             raise Throttled(f"{unapplied} bytes wait for a quorum, at most {UNAPPLIED_BYTES_MAX}")
         command = command or codec.decode(bytes(data))
         header = head[: len(data) - len(command.batch)] if type(command) is Append else head
+        # A large batch keeps its entry in the log, and must not hold the space of other queues.
         future = self.host.propose_mergeable(
             InstanceCommand(store.number, command, header),
             merge_commands,
             expected_term=expected_term,
-            is_alone=_needs_own_entry(len(data)),
+            is_alone=len(data) >= retained_entries.REFERENCED_BYTES_MIN,
         )
         store.proposed_index += 1
         store.proposed_bytes += len(data)
@@ -149,11 +150,6 @@ class InstanceGroup:
         return self.applied_index
 
 
-def _needs_own_entry(size: int) -> bool:
-    """A large batch keeps its entry in the log, and must not hold the space of other queues."""
-    return size >= retained_entries.REFERENCED_BYTES_MIN
-
-
 def propose_parked(
     host: Group, shared: PartitionStore, command: InstanceCommand
 ) -> asyncio.Future[object]:
@@ -164,7 +160,7 @@ def propose_parked(
         raise NotLeader("this replica does not lead")
     if host.gate is not None:
         host.gate(command.header)
-    is_alone = _needs_own_entry(command.size)
+    is_alone = command.size >= retained_entries.REFERENCED_BYTES_MIN
     with _counting_in_flight(shared, [command]):
         return host.propose_mergeable(
             command, merge_commands, expected_term=shared.leader_term, is_alone=is_alone

@@ -81,7 +81,8 @@ def decode_hard_state(data: bytes) -> HardState:
 
 
 def encode_last_index(index: int) -> bytes:
-    return seal(_LAST_INDEX.pack(_VERSION, index))
+    data = _LAST_INDEX.pack(_VERSION, index)
+    return _CRC.pack(zlib.crc32(data)) + data  # `seal` is inlined, as this runs for every append.
 
 
 def decode_last_index(data: bytes) -> int:

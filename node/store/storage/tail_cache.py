@@ -75,7 +75,7 @@ class TailCache:
         if first != self.next_index:
             self.truncate(first)
             assert first == self.next_index, f"cache ends at {self.next_index}, got {first}"
-        size = _size(entries)
+        size = sum(map(_data_size, entries)) + len(entries) * ENTRY_OVERHEAD_BYTES
         budget.admit(batch, self, size)
         if self._batch_number != budget.batch_number:
             self._batch_number = budget.batch_number
