@@ -27,7 +27,7 @@ PUBLIC = _each("node", "__main__ config console demo local_cluster local_node te
 _TLS = _each("cluster", "peer_tls tls_stream")
 # The part of cluster/ that node/ may use. It excludes Raft and the host.
 _CLUSTER_API = (
-    *_each("cluster", "api features interfaces load loop_pass pages pump tasks"),
+    *_each("cluster", "api buffers features interfaces load loop_pass pages pump tasks"),
     *_each("cluster", "worker_address worker_names"),
     *_each("cluster.controller", "catalog commands model plan"),
 )
@@ -46,7 +46,8 @@ _CATALOG_MACHINE = _each(
 
 # Deterministic code imports only what is listed here, and nothing of IMPURE.
 PURE = {
-    ("cluster.raft",): (),
+    ("cluster.buffers",): (),
+    ("cluster.raft",): ("cluster.buffers",),
     ("cluster.features",): (),
     ("cluster.pages",): (),
     _CONTROLLER_MACHINE: ("cluster.raft", "cluster.features", "cluster.pages"),
@@ -67,7 +68,10 @@ RESTRICTED = {
         *("node.api", "node.base", "cluster.loop_pass", "cluster.tasks"),
         *(*_TLS, "quorumq.v1"),
     ),
-    "node.protocols": ("node.api", "node.base", "node.v1", "cluster.tasks", *_TLS, "quorumq"),
+    "node.protocols": (
+        *("node.api", "node.base", "node.v1", "cluster.buffers", "cluster.tasks"),
+        *(*_TLS, "quorumq"),
+    ),
     "node.store.storage": (
         "node.base",
         "node.v1",
@@ -89,6 +93,8 @@ RESTRICTED = {
 }
 
 EXCEPTIONS = {
+    # It computes the same checksum as the standard library.
+    ("cluster.raft.messages",): ("zlib_ng",),
     # These tables store their rows as protobuf messages.
     _each(
         "node.partition", "coordinator group_rows mirrors mqtt_session redis_groups redis_streams"

@@ -1,8 +1,9 @@
-"""Decodes produce requests without copying large batches.
+"""Decodes and forwards produce requests without copying large batches.
 
 The protobuf library copies a batch twice, into the message and out of it. For a large batch, that
 costs more than all other work on it, and holds its memory until the call ends. Such a batch is
-therefore sliced from the received bytes, and the library parses only the rest.
+therefore sliced from the received bytes, and the library parses only the rest. It is forwarded
+beside its request likewise.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from cluster.buffers import Buffer, Buffers
 from node.base.records.ingest import Ingested
-from node.base.records.wire_fields import fields_of
+from node.base.records.wire_fields import field_head, fields_of
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
@@ -33,6 +35,23 @@ class ReceivedProduce(NamedTuple):
     batch: bytes | memoryview | None
     leader_term: int = 0
     ingested: Ingested | None = None  # set if an adapter on this node has validated the batch
+
+
+class LargeProduce(NamedTuple):
+    """Stands for a ForwardedProduce whose batch is beside its request."""
+
+    produce: wire.ProduceRequest
+    batch: Buffer
+    leader_term: int
+
+    def SerializeToString(self) -> Buffers:
+        term = forward.ForwardedProduce(leader_term=self.leader_term).SerializeToString()
+        request = self.produce.SerializeToString() + field_head(_BATCH, len(self.batch))
+        size = len(request) + len(self.batch)
+        return Buffers(term + field_head(_PRODUCE, size) + request, self.batch)
+
+
+OutgoingProduce = forward.ForwardedProduce | LargeProduce
 
 
 def received_call(data: bytes) -> ReceivedProduce:

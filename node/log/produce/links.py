@@ -9,7 +9,7 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import RETRY_S
 from node.base.rpc.methods import FORWARDED_PRODUCE
 from node.base.rpc.peer_channel import NodeChannels, PeerChannel
-from node.v1 import forward_pb2 as forward
+from node.base.rpc.produce_request import OutgoingProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.channel import CallFailed
 from quorumq.errors import ConnectionLost, QuorumqError, Unreachable
@@ -39,7 +39,7 @@ class ForwardingLink:
             or self._unanswered_bytes >= UNANSWERED_BYTES_MAX
         )
 
-    def send(self, request: forward.ForwardedProduce, size: int, answered: Answered) -> None:
+    def send(self, request: OutgoingProduce, size: int, answered: Answered) -> None:
         """Sends a batch of `size` bytes. `answered` later receives the response, or Unreachable if
         the batch was certainly not sent, or else ConnectionLost."""
         self._last_id += 1

@@ -9,8 +9,14 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.buffers import VIEW_BYTES_MIN
 from node.base.rpc import produce_request as received_produce
-from node.base.rpc.produce_request import ReceivedProduce, received_call, received_message
+from node.base.rpc.produce_request import (
+    LargeProduce,
+    ReceivedProduce,
+    received_call,
+    received_message,
+)
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire
 
@@ -43,6 +49,18 @@ def test_a_large_request_is_what_the_library_says(
     received = received_message(message.SerializeToString())
     assert same(received, request)
     assert received.leader_term == leader_term
+
+
+@given(REQUESTS, NUMBERS, st.sampled_from([VIEW_BYTES_MIN, 3 << 20]))
+def test_a_forwarded_request_is_what_the_library_would_send(request, leader_term, size):
+    batch = b"x" * size
+    request.batch = batch
+    expected = forward.ForwardedProduce(produce=request, leader_term=leader_term)
+    request.ClearField("batch")
+    data = bytes(LargeProduce(request, memoryview(batch), leader_term).SerializeToString())
+    assert forward.ForwardedProduce.FromString(data) == expected
+    received = received_message(memoryview(data))
+    assert (received.batch, received.leader_term) == (batch, leader_term)
 
 
 @given(st.binary(max_size=60), st.integers(0, 40))
