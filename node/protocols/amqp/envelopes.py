@@ -60,10 +60,10 @@ class PublishEnvelope(NamedTuple):
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
     asks_for_direct_reply: bool  # If so, `properties` has the channel's current reply address.
 
-    def record(self, body: bytes) -> pb.Record:
+    def record(self, body: bytes | memoryview) -> pb.Record:
         """Returns the whole record, for consistent-hash exchanges and the filters of SNS."""
         record = pb.Record.FromString(self.record_fields)
-        record.value = body
+        record.value = bytes(body)
         return record
 
 
