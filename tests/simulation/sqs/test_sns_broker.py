@@ -201,3 +201,18 @@ async def test_amqp_publishes_to_a_topic_and_consumes_a_subscribed_queue(cluster
     await channel.consume("raw")
     received = await channel.take(3)
     assert [one.body for one in received] == [b'{"n":1}', b'{"n":1,"tx":1}', b'{"n": 1}']
+
+
+@with_amqp(nodes=1)
+async def test_a_filter_reads_a_large_amqp_body(cluster):
+    sns = Sns(Sqs(cluster))
+    await sns.create("t")
+    policy = {"FilterPolicyScope": "MessageBody", "FilterPolicy": '{"n":[1]}'}
+    await sns.subscribed("t", "raw", **RAW, **policy)
+    bodies = [json.dumps({"n": n, "padding": "x" * 100_000}).encode() for n in (2, 1)]
+    channel = await cluster.channel()
+    await channel.consume("raw")
+    for body in bodies:
+        channel.publish("", body, exchange="t")
+    (received,) = await channel.take(1)
+    assert received.body == bodies[1]
