@@ -38,8 +38,8 @@ SESSION_TIMEOUT_MS_MAX = 3_600_000
 _OUT_BYTES_MAX = 2 << 20  # of the deliveries that are buffered or being written
 _UNCONTESTED_BYTES_MAX = 16 << 10  # replaces that limit while the node is short of memory
 _OUT_MESSAGES_MAX = 1_000  # other buffered messages
-# So many Settled of this size can share a response, and still fit into the smallest message.
 _BATCH_FRAMING_BYTES = 8  # at most, for its tag and length and the longer length of its delivery
+# So many Settled of this size can share a response, and still fit into the smallest message.
 _MERGED_MAX = 64
 _MERGED_BYTES_MAX = 512
 _REVIEW_COST = 5  # This limits a turn of the event loop to 100 heartbeats.
