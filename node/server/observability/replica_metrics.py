@@ -138,6 +138,7 @@ class _Scrape:
         reading = await self._read(topic, local) if topic and local.group.is_leader else None
         await self._add_partition(name, topic, local.raft, reading)
         if local.store.leader_term:
+            self._transactions.add_coordinator(local)
             await pause_if_due()
             await self._subscriptions.add_members(local)
 
@@ -331,14 +332,13 @@ class _TransactionSums:
         self._withheld[topic] += blocking.withheld_records
         self._stalled_ms[topic] = max(self._stalled_ms.get(topic, 0), blocking.age_ms)
 
-    def add_coordinator(self, local: LocalReplica) -> int:
-        """Adds the transactions that a leader coordinates, and returns their number."""
+    def add_coordinator(self, local: LocalReplica) -> None:
+        """Adds the transactions that a leader coordinates."""
         table = local.store.machine.coordinator
         if table.due_ms:
             started_ms = min(table.row(key).transaction.started_ms for key in table.due_ms)
             self._oldest_ms = max(self._oldest_ms, local.store.stamp().wall_time_ms - started_ms)
             self._open += len(table.due_ms)
-        return len(table.due_ms)
 
     def families(self) -> Iterator[Metric]:
         yield gauge(
