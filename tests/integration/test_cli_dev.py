@@ -87,6 +87,7 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
         async with aiohttp.request("GET", f"http://127.0.0.1:{port + 80}/") as page:
             assert (page.status, page.content_type) == (200, "text/html")
         assert f"AWS_ENDPOINT_URL_SQS=http://127.0.0.1:{port + 60}\n" in banner
+        assert f"AWS_ENDPOINT_URL_SNS=http://127.0.0.1:{port + 60}\n" in banner
         assert await lists_queues(f"http://127.0.0.1:{port + 60}")
         assert f"bootstrap.servers=127.0.0.1:{port + 40}\n" in banner
         kafka = AdminClient({"bootstrap.servers": f"127.0.0.1:{port + 40}"})

@@ -461,6 +461,7 @@ class DevSupervisor:
         yield "For AWS SDKs and the AWS CLI:\n"
         region = first.settings.get("sqs_region", config.default_of("sqs_region"))
         yield f"  AWS_ENDPOINT_URL_SQS={first.sqs_url}"
+        yield f"  AWS_ENDPOINT_URL_SNS={first.sqs_url}"
         yield f"  AWS_REGION={region} AWS_DEFAULT_REGION={region}"
         if ca_file := first.settings.get("tls_ca_file"):
             yield f"  AWS_CA_BUNDLE={shlex.quote(str(ca_file))}"
