@@ -40,18 +40,18 @@ async def test_waiting_messages_follow_a_lower_a_higher_and_a_deleted_ttl(cluste
 @with_api(nodes=1)
 async def test_dead_letters_on_their_way_outlast_their_policy(cluster):
     queue, failed = await declared(cluster), await declared(cluster, "failed")
-    await queue.publish(*numbers(3_000))
+    await queue.publish(*numbers(6_000))
     target = {"dead_letter_exchange": "", "dead_letter_routing_key": "failed"}
     await set_policy(cluster, "^q$", length_max=1, **target)
     while not (await failed.info()).ready_messages:  # noqa: ASYNC110
         await asyncio.sleep(0.001)
     await delete_policy(cluster)
-    assert (await failed.info()).ready_messages < 2_999
+    assert (await failed.info()).ready_messages < 5_999
     await asyncio.sleep(2)
-    assert (await failed.info()).ready_messages == 2_999
+    assert (await failed.info()).ready_messages == 5_999
     await queue.settle(await queue.get(), dead_letter={})
     await asyncio.sleep(2)
-    assert (await failed.info()).ready_messages == 2_999
+    assert (await failed.info()).ready_messages == 5_999
 
 
 @pytest.mark.longer
