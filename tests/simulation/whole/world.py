@@ -56,6 +56,7 @@ class World:
         self.mapped_traffic = None  # See features/mqtt_mappings.py.
         self.deployment = None  # See features/deployments.py.
         self.operator = None  # See features/operator.py.
+        self.clocks_ahead_ms = 0  # See features/clock_jumps.py.
         self.changes_site = False  # A standby replaces the cluster.
         self.becomes_read_only = False  # A standby takes over during the traffic.
         self.evicted_ports = set()  # An operator has begun to close the connections from these.

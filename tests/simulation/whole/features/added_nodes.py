@@ -15,6 +15,7 @@ async def operate(world, random):
     for node_id in (2, 3):
         node = WholeNode(cluster, node_id)
         node.initial_peers = {**cluster.initial_peers, node_id: node.endpoint}
+        node.clock.wall_offset_ms += world.clocks_ahead_ms  # It is set back with the others.
         cluster.nodes[node_id] = node
         node.start()
     catalog = cluster.nodes[1].broker.catalog

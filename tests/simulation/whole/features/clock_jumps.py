@@ -6,6 +6,7 @@ _DAY_MS = 86_400_000
 
 
 def _move(world, by_ms):
+    world.clocks_ahead_ms += by_ms
     for node in world.cluster.nodes.values():
         if not node.parent_id:  # The workers of a node share its clock.
             node.clock.wall_offset_ms += by_ms
