@@ -81,7 +81,7 @@ class PendingTable:
         return self._by_consumer
 
     def update_counts(self) -> Generator[None, None, None]:
-        """Runs the deferred counting in steps, and yields their estimated microseconds."""
+        """Runs the deferred counting in steps."""
         while self._deferred:
             self._range_deferred(_COUNTED_CHUNKS_MAX)
             yield
