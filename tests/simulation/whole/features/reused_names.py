@@ -49,6 +49,8 @@ class _Name:
             if not self.world.is_running and not expiry_ms:
                 self.world.before_drain.append(self._check_at_end)
                 return
+            if not self.can_expire():  # The clocks have jumped meanwhile.
+                expiry_ms = 0
             await (self._let_expire(expiry_ms) if expiry_ms else self._insist(self.delete))
             self.world.facts[f"{self.protocol} name {'expired' if expiry_ms else 'deleted'}"] += 1
             self.world.acted_on("reused_names", self.name)
@@ -160,7 +162,7 @@ class _RedisKey(_Name):
             for one in nodes
             if one.is_up
         )
-        return not is_ahead
+        return not is_ahead and self.world.clocks_ahead_ms <= 60_000
 
     async def _use(self, expiry_ms):
         await super()._use(expiry_ms)
