@@ -11,6 +11,8 @@ async def operate(world, random):
         return
     await world.upgraded.wait()
     await world.some_time(random)
+    if not world.has_faults:  # A majority that starts during a short jump would follow it.
+        await cluster.until(lambda: not world.clocks_ahead_ms, "the end of a clock jump")
     world.facts["nodes joining"] += 1
     for node_id in (2, 3):
         node = WholeNode(cluster, node_id)

@@ -30,6 +30,8 @@ async def operate(world, random):
     elif not world.has_faults and random.random() < 0.5:  # A restart would follow the jump.
         jump_ms = random.choice([_DAY_MS, -_DAY_MS, 10_000])
         await world.some_time(random, latest=0.5)
+        if world.facts["nodes joining"]:  # So would nodes that start.
+            return
         _move(world, jump_ms)
         await asyncio.sleep(random.uniform(0.1, 2.0))
         _move(world, -jump_ms)
