@@ -13,7 +13,9 @@ from tests.simulation.sqs.harness import Sqs
 from tests.simulation.sqs.sns_harness import RAW, Sns, SnsCallError, redrive_to, text
 
 _TOPIC = "notices.fifo"
-_ALL, _EVEN, _REDRIVEN = "notices-all.fifo", "notices-even.fifo", "notices-redriven.fifo"
+_ALL = "notices-all.fifo"
+_EVEN = "notices-even.fifo"
+_REDRIVEN = "notices-redriven.fifo"
 _EVEN_POLICIES = [json.dumps({"parity": [rule]}) for rule in ("even", {"anything-but": "odd"})]
 
 
