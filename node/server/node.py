@@ -236,6 +236,8 @@ class Node:
         await self._show_metrics(broker, folder, watch, services)
         parts = self._server_parts(broker, services)
         self._listeners.prepare(parts, self._tls)
+        # Those imports hold the event loop before any client or peer can wait for it.
+        self._tasks.start(watch_loop(self.counters), name="loop watch")
         self.peer_server = peer_server
         if not self._is_worker:  # A supervisor accepts the connections of its workers.
             with startup.listening("peer_listen", config.peer_listen):
@@ -304,7 +306,6 @@ class Node:
             broker.remote_cache.clear()
             services.empty_caches()
 
-        self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
         self._tasks.start(opened, name="garbage collector")
         self._tasks.start(idle_memory.release_when_idle(empty_caches), name="idle memory")
