@@ -25,6 +25,8 @@ from node.base.records.sparse import offsets_and_size
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused, refused_of
 from node.base.rpc.peer_channel import NodeChannels
+from node.base.work.budget import WorkBudget
+from node.base.work.steps import Steps
 from node.log.read.budget import BudgetShare, ReadBudget
 from node.log.read.local import Cursor, LocalSource, check_cached, cut_delivery, local_voter
 from node.log.read.offsets import Offsets
@@ -67,6 +69,7 @@ class ReadContext:
     counters: NodeCounters
     wall_ms: Callable[[], int]  # for heartbeats
     reviews: IdleReviews = field(default_factory=IdleReviews)
+    work: WorkBudget = field(default_factory=WorkBudget)  # for the turns of all Reads
 
 
 class HeldCursors:
@@ -193,6 +196,7 @@ class ReadSession:
             wanted = await self._with_added(wanted)
         self._tasks.start(self._follow_draining(), name="draining")
         router = self._node.router
+        work = self._node.work
         topic = self._topic
         for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
             self._begin(partition)
@@ -215,7 +219,11 @@ class ReadSession:
                     review_at = loop.time() + REVIEW_S
                     self._review()
                 self._place()
-                if (turn := self._turn()) is not None:
+                if self._ready and work.is_exhausted:
+                    turn = await work.run(self._deferred_turn())
+                else:
+                    turn = work.measure(self._turn)
+                if turn is not None:
                     while turn:
                         yield turn.popleft()  # No reference to a sent response remains.
                         heartbeat_at = loop.time() + heartbeat_s
@@ -461,6 +469,12 @@ class ReadSession:
         responses = deque(self._take_from(source))
         self._share.hold(self._turn_bytes)
         return responses
+
+    def _deferred_turn(self) -> Steps[deque[wire.ReadResponse] | None]:
+        """Takes the turn in a later iteration. It never returns None, because the Read would then
+        wait, and miss a source that has become ready before its task resumes."""
+        yield
+        return self._turn() or deque()
 
     def _next_source(self) -> Source | None:
         """Returns the source that has waited longest, if the budget has room. A relay needs none,
