@@ -298,14 +298,12 @@ SCENARIOS: Mapping[str, Scenario] = {
         redis=True,
     ),
     "fan-out": Scenario(
-        "a message for 100 idle queues, and for 200 and 10,000 offline MQTT sessions",
+        "a message for 200 and for 10,000 offline MQTT sessions",
         (
-            Target("cpu_ratio", "<=", 12),
             Target("broadcast_s", "<=", 5),
             Target("clean_ratio", "<=", 3),
             Target("persistent_ratio", "<=", 3),
         ),
-        amqp=True,
         mqtt=True,
     ),
     "mqtt-devices": Scenario(

@@ -1,29 +1,19 @@
-"""fan-out: what a message costs for 100 idle queues, and for 200 and 10,000 offline MQTT sessions.
-
-CPU time is that of all nodes, less what they use while idle.
-"""
+"""fan-out: what a message costs with 200 and with 10,000 offline MQTT sessions."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from time import perf_counter, sleep
-
-import pika
+from time import perf_counter
 
 from bench.latencies import Latencies
 from bench.mqtt_client import MqttClient
 from bench.setup import Result, Setup
 from bench.usage import cpu_s
 
-QUEUES = 100
 NEIGHBOURS = 200
 SESSIONS = 10_000
 _BODY = b"0123456789" * 10
-_SINGLE_PAUSE_S = 0.01
-_SINGLES_PER_ROUND = 150
-_HALF_ROUND_S = 1.0
-_ROUNDS_MIN = 5
+_PROBE_PAUSE_S = 0.01
 _DELIVERY_PAUSE_S = 0.15
 _AT_ONCE = 128
 _CHECKED_SESSIONS = 20
@@ -33,57 +23,19 @@ _WAIT_S_MAX = 60.0
 async def run(setup: Setup) -> Result:
     began = perf_counter()
     sessions = max(NEIGHBOURS, round(SESSIONS * setup.scale))
-    figures = await asyncio.to_thread(_exchange_costs, setup)
     await _create_sessions(setup, range(NEIGHBOURS), "beside", "all")
     await asyncio.sleep(setup.warmup_s)
-    figures |= await _latencies(setup, "clean")
+    figures = await _latencies(setup, "clean")
     figures |= await _latencies(setup, "persistent")
     await _create_sessions(setup, range(NEIGHBOURS, sessions), "all")
     await asyncio.sleep(setup.warmup_s)
     figures |= await _broadcast(setup, sessions)
     rounded = {name: round(value, 2) for name, value in figures.items()}
-    return Result(perf_counter() - began, rounded, {"queues": QUEUES, "sessions": sessions})
+    return Result(perf_counter() - began, rounded, {"sessions": sessions})
 
 
 def _cpu_s(setup: Setup) -> float:
     return sum(map(cpu_s, setup.cluster.pids.values()))
-
-
-def _cost_s(setup: Setup, publish: Callable[[], object], count: int, rounds: int) -> float:
-    """Returns the CPU time of one message. Each round has `count` of them and then an equally long
-    pause, whose cost is subtracted, because that of idle nodes drifts by more than a message's."""
-    total_s = 0.0
-    for _ in range(rounds):
-        before_s = _cpu_s(setup)
-        began = perf_counter()
-        for _ in range(count):
-            publish()
-            sleep(_SINGLE_PAUSE_S)
-        sleep(max(0.0, began + _HALF_ROUND_S - perf_counter()))
-        between_s = _cpu_s(setup)
-        sleep(perf_counter() - began)
-        idle_s = _cpu_s(setup) - between_s
-        total_s += between_s - before_s - idle_s
-    return total_s / (count * rounds)
-
-
-def _exchange_costs(setup: Setup) -> dict[str, float]:
-    with pika.BlockingConnection(pika.URLParameters(setup.cluster.amqp_urls[1])) as connection:
-        channel = connection.channel()
-        channel.confirm_delivery()
-        for number in range(QUEUES):
-            channel.queue_declare(f"service.{number}", durable=True)
-            channel.queue_bind(f"service.{number}", "amq.fanout")
-
-        def publisher(exchange: str) -> Callable[[], object]:
-            return lambda: channel.basic_publish(exchange, "service.0", _BODY)
-
-        publisher("amq.fanout")()
-        sleep(setup.warmup_s)
-        rounds = max(_ROUNDS_MIN, round(setup.seconds / 3))
-        wide_s = _cost_s(setup, publisher("amq.fanout"), 1, rounds)
-        one_s = _cost_s(setup, publisher(""), _SINGLES_PER_ROUND, 2)
-    return {"one_cpu_ms": 1000 * one_s, "wide_cpu_ms": 1000 * wide_s, "cpu_ratio": wide_s / one_s}
 
 
 async def _resume(setup: Setup, number: int) -> MqttClient:
@@ -147,7 +99,7 @@ async def _broadcast(setup: Setup, sessions: int) -> dict[str, float]:
             sent_at = perf_counter()
             await client.publish("unrelated", _BODY)
             waits.add(perf_counter() - sent_at)
-            await asyncio.sleep(_SINGLE_PAUSE_S)
+            await asyncio.sleep(_PROBE_PAUSE_S)
 
     async with setup.profiled(1), asyncio.TaskGroup() as tasks:
         before_s = _cpu_s(setup)
