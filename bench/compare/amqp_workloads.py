@@ -45,7 +45,7 @@ class BulkPublish:
 
 class Amqp10Publish(BulkPublish):
     name = "bulk-1.0"
-    title = "AMQP 1.0 with go-amqp: confirmed publishing"
+    title = "AMQP 1.0: confirmed publishing"
     command = "publish-1.0"
 
 
@@ -139,7 +139,7 @@ def amqp_workloads() -> list[ComparedWorkload]:
         Amqp10Publish(),
         AmqpDrain(
             "consume-1.0",
-            "AMQP 1.0 with go-amqp: consume and accept, credit 100",
+            "AMQP 1.0: consume and accept, credit 100",
             1,
             100,
             suffix="-1.0",

@@ -24,6 +24,7 @@ class PeerRelease:
         return f"{self.name} {self.version} with {self.client} {self.client_version}".rstrip()
 
 
+MINIMAL_CLIENT = "a minimal client"  # It is part of the benchmark.
 PEERS = {
     "rabbitmq": PeerRelease("RabbitMQ", "4.2.5", "pika", "1.3.2"),
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
@@ -33,9 +34,9 @@ SAME_CLIENT = tuple(f"{name}-protocol" for name in ("kafka", "amqp", "redis", "a
 KAFKA_PROTOCOL, AMQP_PROTOCOL, REDIS_PROTOCOL, ACTIVEMQ_PROTOCOL, MQTT_PROTOCOL = SAME_CLIENT
 PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
 PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
-PEERS[REDIS_PROTOCOL] = PeerRelease("Redis", "8.8.0", "a minimal client", "")
+PEERS[REDIS_PROTOCOL] = PeerRelease("Redis", "8.8.0", MINIMAL_CLIENT, "")
 PEERS[ACTIVEMQ_PROTOCOL] = PeerRelease("ActiveMQ", "6.3.3", "activemq-client", "6.3.3")
-PEERS[MQTT_PROTOCOL] = replace(PEERS["rabbitmq"], client="a minimal client", client_version="")
+PEERS[MQTT_PROTOCOL] = replace(PEERS["rabbitmq"], client=MINIMAL_CLIENT, client_version="")
 MOSQUITTO_VERSION = "2.0.20"
 MIRROR_MAKER = "mirror-maker"
 PEERS[MIRROR_MAKER] = PEERS["kafka"]

@@ -39,12 +39,14 @@ def svg(rows: Sequence[ComparisonRow]) -> str:
         ]
     for index, row in enumerate(rows):
         y = _TOP + _ROW_HEIGHT * index + _ROW_HEIGHT // 2
-        speedup = median(row.speedups)
+        speedup = row.speedup
         left, right = sorted((x(1), x(speedup)))
         color = _SLOWER if speedup < 1 else _FASTER
         parts += [
             _text(16, y - 3, row.workload),
-            _text(16, y + 13, row.peer, color=_MUTED),
+            _text(
+                16, y + 13, f"{row.peer} ({row.client})" if row.client else row.peer, color=_MUTED
+            ),
             f'<rect x="{left}" y="{y - 10}" width="{right - left}" height="20" fill="{color}"/>',
             f'<path d="M{x(min(row.speedups))} {y}H{x(max(row.speedups))}" stroke="{_INK}"/>',
             _text(_WIDTH - 16, y + 5, f"{speedup:.2f}×", anchor="end"),

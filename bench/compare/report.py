@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import comb
-from statistics import median
+from statistics import median, median_low
 
 from bench.compare.steady_traffic import SteadyFigures
 
@@ -40,12 +40,25 @@ class ComparisonRow:
     their_cpu_us: list[float] = field(default_factory=list)
     our_steady: list[SteadyFigures] = field(default_factory=list)
     their_steady: list[SteadyFigures] = field(default_factory=list)
+    client: str = ""  # of both brokers, or quorumq's and then the peer's
 
     @property
     def speedups(self) -> list[float]:
         """Returns each round's ratio, oriented so that more than 1 means quorumq is faster."""
         pairs = zip(self.ours, self.theirs, strict=True)
         return [theirs / ours if self.unit == "ms" else ours / theirs for ours, theirs in pairs]
+
+    @property
+    def median_round(self) -> int:
+        """Returns the index of the round with the median ratio, or with the lower of two.
+
+        The tables show that round's figures, because two separate medians can have another ratio.
+        """
+        return self.speedups.index(self.speedup)
+
+    @property
+    def speedup(self) -> float:
+        return median_low(self.speedups)
 
     @property
     def interval(self) -> tuple[float, float]:
@@ -75,15 +88,16 @@ def _coverage(count: int, trimmed: int) -> float:
 def markdown(
     rows: Sequence[ComparisonRow], conditions: Sequence[str], *, has_targets: bool = True
 ) -> str:
-    header = ["Workload", "Peer", "Unit", "quorumq (CPU µs)", "Peer (CPU µs)", "Rounds"]
+    header = ["Workload", "Peer", "Client", "Unit", "quorumq (CPU µs)", "Peer (CPU µs)", "Rounds"]
     table = [[*header, "Relative speed", "Target"]]
     for row in rows:
         cells = [
             row.workload,
             row.peer,
+            row.client,
             row.unit,
-            _result(row.ours, row.unit, row.our_cpu_us),
-            _result(row.theirs, row.unit, row.their_cpu_us),
+            _result(row.ours[row.median_round], row.unit, row.our_cpu_us),
+            _result(row.theirs[row.median_round], row.unit, row.their_cpu_us),
             str(len(row.ours)),
             _relative_speed(row),
             _verdict(row),
@@ -158,19 +172,19 @@ def _verdict(row: ComparisonRow) -> str:
     target = f"≥ {row.target:.3g}"
     if not row.is_decided:
         return f"{target}: undecided"
-    return f"{target}: **missed**" if median(row.speedups) < row.target else target
+    return f"{target}: **missed**" if row.speedup < row.target else target
 
 
-def _result(figures: Sequence[float], unit: str, cpu_us: Sequence[float]) -> str:
-    figure = f"{median(figures):,.{2 if unit == 'ms' else 0}f}"
+def _result(figure: float, unit: str, cpu_us: Sequence[float]) -> str:
+    text = f"{figure:,.{2 if unit == 'ms' else 0}f}"
     if not cpu_us:
-        return figure
-    return f"{figure} ({_rounded(median(cpu_us))})"
+        return text
+    return f"{text} ({_rounded(median(cpu_us))})"
 
 
 def _relative_speed(row: ComparisonRow) -> str:
     low, high = row.interval
-    text = f"{median(row.speedups):.2f}"
+    text = f"{row.speedup:.2f}"
     if low < high:
         text += f" ({low:.2f} to {high:.2f})"
     return f"{text}, **slower**" if high < 1 else text

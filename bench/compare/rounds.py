@@ -19,17 +19,21 @@ from bench.compare.amqp_workloads import (
     hold_connections,
 )
 from bench.compare.brokers import compared_drivers
+from bench.compare.creation import Creation
 from bench.compare.driver import KafkaProtocolDriver, NamedDriver
 from bench.compare.install import (
     ACTIVEMQ_PROTOCOL,
     AMQP_PROTOCOL,
     KAFKA_PROTOCOL,
     KAFKA_STEADY,
+    MINIMAL_CLIENT,
     MIRROR_MAKER,
     MQTT_PROTOCOL,
+    PEERS,
     REDIS_PROTOCOL,
     SAME_CLIENT,
     STEADY,
+    STEADY_COMPARISONS,
 )
 from bench.compare.mqtt_workloads import mqtt_workloads
 from bench.compare.processes import cancel_on_termination
@@ -159,7 +163,7 @@ def _rows(
         row = ComparisonRow(
             workload.title,
             workload.unit,
-            f"{name}, same client" if peer in SAME_CLIENT else name,
+            name,
             ours=[sample.figure for sample in ours],
             theirs=[sample.figure for sample in theirs],
             target=target,
@@ -167,11 +171,25 @@ def _rows(
             their_cpu_us=[sample.cpu_us for sample in theirs if sample.cpu_us is not None],
             our_steady=[sample.steady for sample in ours if sample.steady],
             their_steady=[sample.steady for sample in theirs if sample.steady],
+            client=_client(peer, workload),
         )
         rows.append(row)
         if peer == MQTT_PROTOCOL:
             target = None  # Mosquitto has no replica.
     return rows
+
+
+def _client(peer: str, workload: ComparedWorkload) -> str:
+    """Names the client of both brokers, or else quorumq's and then the peer's."""
+    if isinstance(workload, Creation):
+        return MINIMAL_CLIENT
+    if workload.name.endswith("-1.0"):
+        return "go-amqp"
+    if peer in SAME_CLIENT + STEADY_COMPARISONS:
+        return PEERS[peer].client
+    if peer in ("rabbitmq", "kafka"):
+        return f"quorumq's; {PEERS[peer].client}"
+    return ""
 
 
 async def _measure(

@@ -26,19 +26,24 @@ from bench.usage import CpuMeter
 from tests.tidy.source import ROOT
 
 WIN = ComparisonRow("Bulk", "records/s", "A <&> B", [2000, 8000, 3000], [1000, 1000, 3000])
-LOSS = ComparisonRow("Single", "ms", "C", [3.0], [1.5])
+LOSS = ComparisonRow("Single", "ms", "C", [3.0], [1.5], client="pika")
 
 
 def test_the_table_pairs_rounds_and_marks_higher_latency_as_a_loss() -> None:
     win, loss = markdown([WIN, LOSS], []).splitlines()[2:4]
-    assert win.endswith("| 3,000 | 1,000 | 3 | 2.00 (1.00 to 8.00) |  |")
-    assert loss == "| Single | C | ms | 3.00 | 1.50 | 1 | 0.50, **slower** |  |"
+    assert win.endswith("| 2,000 | 1,000 | 3 | 2.00 (1.00 to 8.00) |  |")
+    assert loss == "| Single | C | pika | ms | 3.00 | 1.50 | 1 | 0.50, **slower** |  |"
+
+
+def test_the_figures_of_a_row_have_its_ratio_in_an_even_number_of_rounds() -> None:
+    row = replace(WIN, ours=[90, 30, 40, 10], theirs=[10, 10, 20, 10])
+    assert "| 40 | 20 | 4 | 2.00 (1.00 to 9.00) |" in markdown([row], [])
 
 
 def test_the_table_shows_the_cpu_and_an_undecided_target() -> None:
     row = replace(WIN, target=1.5, our_cpu_us=[1.0, 2.5, 9.0], their_cpu_us=[1200.4])
     line = markdown([row], []).splitlines()[2]
-    assert "| 3,000 (2.5) | 1,000 (1,200) |" in line
+    assert "| 2,000 (2.5) | 1,000 (1,200) |" in line
     assert line.endswith("| ≥ 1.5: undecided |")
 
 
@@ -131,8 +136,8 @@ async def compared(figures, rounds, rounds_max):
 
 
 async def test_the_order_of_brokers_reverses_after_each_round() -> None:
-    row = await compared(range(6), 3, 3)
-    assert (row.ours, row.theirs) == ([0, 3, 4], [1, 2, 5])
+    row = await compared(range(1, 7), 3, 3)
+    assert (row.ours, row.theirs) == ([1, 4, 5], [2, 3, 6])
 
 
 async def test_rounds_are_added_until_an_outlier_leaves_the_interval() -> None:
