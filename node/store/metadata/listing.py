@@ -69,10 +69,9 @@ def topic_names(
 
 
 def topic_rows(catalog: TopicTables, prefix: str = "", after: str = "") -> Iterator[SharedRows]:
-    """Yields each visible topic with its subscriptions and the objects of its queues."""
+    """Yields the rows of the topics that `topic_names` yields."""
     dedicated = (rows_of(catalog, topic) for topic in _dedicated(catalog, prefix, after))
-    shared = (rows for rows in catalog.shared.rows(prefix, after) if not rows.topic.is_hidden)
-    return merge(dedicated, shared, key=_name_of)
+    return merge(dedicated, catalog.shared.rows(prefix, after), key=_name_of)
 
 
 def queue_keys(
@@ -102,33 +101,38 @@ class Scan(AsyncIterator[T], Generic[T]):
     """Reads a listing a few items at a time, and yields to the event loop between the reads.
 
     An item that exists throughout the scan is yielded exactly once. It may have changed since it
-    was read if the caller awaits. `after` is the key of the last item yielded, from which a new
-    scan can resume.
+    was read if the caller awaits. `after` is the key of the last item yielded or skipped, from
+    which a new scan can resume.
     """
 
     _read: Callable[[str], Iterator[T]]  # lists the items after a key
     _key: Callable[[T], str]
     after: str
     _per_turn: int
+    # A filter inside `_read` could pass over any number of items without a pause.
+    _is_skipped: Callable[[T], bool] | None = None
     _items: deque[T] | None = None  # read but not yet yielded; None before the first read
     _has_more: bool = True
 
     async def __anext__(self) -> T:
-        if not self._items and self._has_more:
-            if self._items is not None:
-                await asyncio.sleep(0)
-            self._items = deque(islice(self._read(self.after), self._per_turn))
-            self._has_more = len(self._items) == self._per_turn
-        if not self._items:
-            raise StopAsyncIteration
-        item = self._items.popleft()
-        self.after = self._key(item)
-        return item
+        while True:
+            if not self._items and self._has_more:
+                if self._items is not None:
+                    await asyncio.sleep(0)
+                self._items = deque(islice(self._read(self.after), self._per_turn))
+                self._has_more = len(self._items) == self._per_turn
+            if not self._items:
+                raise StopAsyncIteration
+            item = self._items.popleft()
+            self.after = self._key(item)
+            if self._is_skipped is None or not self._is_skipped(item):
+                return item
 
 
 def scan_topics(catalog: TopicTables, prefix: Prefixes = "", after: str = "") -> Scan[SharedRows]:
+    """Scans the visible topics, with their subscriptions and the objects of their queues."""
     read = _of_each(partial(topic_rows, catalog), prefix)
-    return Scan(read, _name_of, after, ROWS_PER_TURN)
+    return Scan(read, _name_of, after, ROWS_PER_TURN, lambda rows: rows.topic.is_hidden)
 
 
 def scan_names(

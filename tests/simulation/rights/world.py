@@ -312,7 +312,7 @@ class World(Secured):
     def protected_state(self):
         """Returns everything that the user's present rights must not be able to change."""
         catalog, state = self.catalog, {}
-        listed = list(topic_rows(catalog))
+        listed = [rows for rows in topic_rows(catalog) if not rows.topic.is_hidden]
         for topic in (rows.topic for rows in listed):
             if _FOREIGN.search(topic.name) or self.server_named in topic.name:
                 machine, rows = self.machine_of(topic.name), catalog.subscriptions_of(topic.number)
