@@ -13,8 +13,10 @@ async def operate(world, random):
     await world.upgraded.wait()
     if random.random() < 0.6:
         return
-    # A queue stays if a fault has kept its first consumer from attaching, unless it expires.
-    settings = {**_SETTINGS, "x-expires": 20_000} if world.has_faults else _SETTINGS
+    # A queue waits for a first consumer if a fault has kept one from attaching, and for a new one
+    # after a promotion. It then stays unless it expires.
+    may_stay = world.has_faults or world.changes_site
+    settings = {**_SETTINGS, "x-expires": 20_000} if may_stay else _SETTINGS
     world.after_drain.append(lambda: _check_deleted(world))
     for _ in world.rounds(random):
         destination, value = f"/queue/{random.choice(_NAMES)}", world.name("reply").encode()

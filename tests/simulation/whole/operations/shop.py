@@ -133,10 +133,17 @@ class Shop:
             and value not in subscriber.cancelled
         ]
 
+    async def _catch_up(self, subscriber):
+        """One visit may not be enough: a pull ends at a record that has to be fetched."""
+        received_before = None
+        while self._lacks(subscriber) and len(subscriber.received) != received_before:
+            received_before = len(subscriber.received)
+            await self.visit(subscriber)
+
     async def find_loss(self):
         """Lets the subscribers catch up, and describes the messages that are nowhere."""
         behind = [one for one in self.subscribers if self._lacks(one)]
-        await asyncio.gather(*map(self.visit, behind))
+        await asyncio.gather(*map(self._catch_up, behind))
         missing = Counter(value for one in behind for value in self._lacks(one))
         # A dead letter that outlasts the policy of its queue goes to the queue's default target.
         for name in (*DEAD_LETTER_QUEUES, DEAD_LETTER_QUEUE):
