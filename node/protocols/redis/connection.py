@@ -325,7 +325,7 @@ class RedisConnection(ClientConnection):
         return True
 
     def _start_xadd(self, request: list[bytes]) -> bool:
-        if self._room_for_adds() <= 0:
+        if self._replies and self._room_for_adds() <= 0:
             return False
         try:
             future = start_xadd(self.session, request[1:])
