@@ -220,7 +220,10 @@ class ReadSession:
                     self._review()
                 self._place()
                 if self._ready and work.is_exhausted:
+                    self._woken.clear()
                     turn = await work.run(self._deferred_turn())
+                    if turn is None and self._woken.is_set():
+                        continue  # Waiting would miss what has happened meanwhile.
                 else:
                     turn = work.measure(self._turn)
                 if turn is not None:
@@ -471,10 +474,9 @@ class ReadSession:
         return responses
 
     def _deferred_turn(self) -> Steps[deque[wire.ReadResponse] | None]:
-        """Takes the turn in a later iteration. It never returns None, because the Read would then
-        wait, and miss a source that has become ready before its task resumes."""
+        """Takes the turn in a later iteration of the event loop."""
         yield
-        return self._turn() or deque()
+        return self._turn()
 
     def _next_source(self) -> Source | None:
         """Returns the source that has waited longest, if the budget has room. A relay needs none,
