@@ -7,11 +7,21 @@ import asyncio
 import pytest
 
 from node.log.read.local import TURN_BYTES
+from node.log.read.session import ReadSession
 from quorumq.channel import CallFailed, ResponseStream
 from tests.simulation.cluster import SimCluster
 from tests.simulation.harness import simulated
-from tests.simulation.reading_harness import Response, batch_of, open_read, read, record, store
+from tests.simulation.reading_harness import (
+    Response,
+    batch_of,
+    next_of,
+    open_read,
+    read,
+    record,
+    store,
+)
 from tests.tiers import tiered
+from tests.work_clock import spend
 
 BYTES_MAX = 2 * TURN_BYTES
 BATCHES, BATCH_BYTES = 300, 2_000
@@ -74,6 +84,30 @@ async def test_who_reads_has_its_turn_among_those_that_do_not(cluster, *, node_i
         reader.cancel()
     assert ended, "some were ended to make room"
     assert all(reader.result() < BATCHES for reader in ended)
+
+
+@pytest.mark.longer
+@with_records
+async def test_readers_that_wait_for_memory_do_not_poll_on_a_busy_node(cluster, *, monkeypatch):
+    readers = 60
+    turns_max = 20 * readers
+    turns = 0
+    turn = ReadSession._turn
+
+    def costly_turn(session):
+        nonlocal turns
+        turns += 1
+        if turns < turns_max:  # Otherwise polling would keep virtual time from passing.
+            spend(1_000_000)
+        return turn(session)
+
+    monkeypatch.setattr(ReadSession, "_turn", costly_turn)
+    idle = [open_read(cluster, 1) for _ in range(readers)]
+    await cluster.until(lambda: held_bytes(cluster, 1) >= BYTES_MAX, "full budget")
+    await asyncio.sleep(3.0)
+    assert readers <= turns < turns_max
+    async with asyncio.timeout(5):
+        await asyncio.gather(*(next_of(stream, "end_of_partition") for stream in idle))
 
 
 @pytest.mark.longer

@@ -62,7 +62,9 @@ async def test_a_turn_is_limited_by_what_batches_are_when_decompressed(cluster, 
 async def test_many_readers_share_each_iteration_of_the_event_loop(cluster, *, monkeypatch):
     turn_ns = 1_000_000
     followers = [open_read(cluster, 1, follow=True) for _ in range(50)]
-    await asyncio.sleep(1.0)
+    await store(cluster, batch_of([record(b"first")]))
+    for stream in followers:
+        await next_of(stream, "delivery")
     turns_in_iteration = []
     turns_most = 0
     take = LocalSource.take
@@ -77,7 +79,7 @@ async def test_many_readers_share_each_iteration_of_the_event_loop(cluster, *, m
         return take(source)
 
     monkeypatch.setattr(LocalSource, "take", costly_take)
-    for offset in range(3):
+    for offset in range(1, 4):
         await store(cluster, batch_of([record(b"value")]))
         for stream in followers:
             delivery = await next_of(stream, "delivery", within_s=0.1)
