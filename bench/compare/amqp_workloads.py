@@ -13,6 +13,7 @@ from bench.compare.driver import NamedDriver
 from bench.compare.workloads import BEFORE_KILL_RECORDS, ComparedWorkload, LeaderKill, WorkerDrain
 from bench.queue_load import amqp_client
 
+AMQP10_CLIENT = "go-amqp"
 CONNECTIONS = 1_000
 FAN_OUT_QUEUES = 100
 # The client scans all unconfirmed messages for each confirmation. A larger window would therefore
@@ -47,6 +48,7 @@ class Amqp10Publish(BulkPublish):
     name = "bulk-1.0"
     title = "AMQP 1.0: confirmed publishing"
     command = "publish-1.0"
+    client = AMQP10_CLIENT
 
 
 class FanOut:
@@ -114,6 +116,12 @@ class AmqpDrain(WorkerDrain):
         )
 
 
+@dataclass
+class Amqp10Drain(AmqpDrain):
+    suffix: str = "-1.0"
+    client: str = AMQP10_CLIENT
+
+
 class PollingDrain(AmqpDrain):
     async def consume(self, queue: DrivenQueue, jobs: int) -> ClientReport:
         return await queue.run("get", messages=jobs)
@@ -137,13 +145,7 @@ def amqp_workloads() -> list[ComparedWorkload]:
         AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
         PollingDrain("get", "basic.get and ack", 1, None),
         Amqp10Publish(),
-        AmqpDrain(
-            "consume-1.0",
-            "AMQP 1.0: consume and accept, credit 100",
-            1,
-            100,
-            suffix="-1.0",
-        ),
+        Amqp10Drain("consume-1.0", "AMQP 1.0: consume and accept, credit 100", 1, 100),
         FanOut(),
         AmqpLeaderKill(),
         Creation("queues"),  # It comes last, because RabbitMQ can hang after it.

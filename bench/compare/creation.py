@@ -10,6 +10,7 @@ from uuid import uuid4
 from bench.cluster import ClusterFailed
 from bench.compare.amqp_driver import AmqpDriver
 from bench.compare.driver import NamedDriver
+from bench.compare.install import MINIMAL_CLIENT
 from bench.compare.redis_driver import StreamDriver
 from bench.queue_load import CONNECTIONS, connected, for_each
 
@@ -21,6 +22,7 @@ class Creation:
 
     what: str
     name: str = "creation"
+    client: str = MINIMAL_CLIENT
 
     def __post_init__(self) -> None:
         self.title = f"New {self.what} with a first message, from {CONNECTIONS} connections"

@@ -19,14 +19,12 @@ from bench.compare.amqp_workloads import (
     hold_connections,
 )
 from bench.compare.brokers import compared_drivers
-from bench.compare.creation import Creation
 from bench.compare.driver import KafkaProtocolDriver, NamedDriver
 from bench.compare.install import (
     ACTIVEMQ_PROTOCOL,
     AMQP_PROTOCOL,
     KAFKA_PROTOCOL,
     KAFKA_STEADY,
-    MINIMAL_CLIENT,
     MIRROR_MAKER,
     MQTT_PROTOCOL,
     PEERS,
@@ -42,7 +40,7 @@ from bench.compare.report import ComparisonRow
 from bench.compare.steady_traffic import SteadyFigures
 from bench.compare.steady_workloads import SteadyWorkload, kafka_steady_workloads, steady_workloads
 from bench.compare.targets import RELATIVE_SPEEDS_MIN
-from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
+from bench.compare.workloads import ComparedWorkload, HasOwnClient, LeaderKill, workloads_for
 
 
 @dataclass(frozen=True)
@@ -181,10 +179,8 @@ def _rows(
 
 def _client(peer: str, workload: ComparedWorkload) -> str:
     """Names the client of both brokers, or else quorumq's and then the peer's."""
-    if isinstance(workload, Creation):
-        return MINIMAL_CLIENT
-    if workload.name.endswith("-1.0"):
-        return "go-amqp"
+    if isinstance(workload, HasOwnClient):
+        return workload.client
     if peer in SAME_CLIENT + STEADY_COMPARISONS:
         return PEERS[peer].client
     if peer in ("rabbitmq", "kafka"):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import ceil
 from time import perf_counter
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 from uuid import uuid4
 
 from bench.compare.driver import (
@@ -51,6 +51,13 @@ class ComparedWorkload(Protocol):
 
         It runs `driver.cpu` during the load, without the preparation.
         """
+
+
+@runtime_checkable
+class HasOwnClient(Protocol):
+    """A workload that drives both brokers with another client than the rest of its comparison."""
+
+    client: str
 
 
 @dataclass
