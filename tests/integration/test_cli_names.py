@@ -12,6 +12,7 @@ import quorumq as library
 from node.cli.framework import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import quorumq
+from tests.integration.watching import until_none
 
 LONG = "очередь " * 17
 WEEK_MS = 7 * 86_400_000
@@ -86,10 +87,14 @@ async def test_a_consumer_group_is_listed_described_and_moved():
             consumer.commit(offsets=[TopicPartition("orders", 0, 1)], asynchronous=False)
             consumer.close()
 
+        async def listing_without_backlog():
+            # The backlog comes from a shared sample, which may be older than the group.
+            listing = await text_of(cluster, "group", "list")
+            assert "a@b" in listing
+            return "" if re.search(r"a@b +Empty +0 +2 +default/orders", listing) else listing
+
         await asyncio.to_thread(commit)
-        assert re.search(
-            r"a@b +Empty +0 +2 +default/orders", await text_of(cluster, "group", "list")
-        )
+        await until_none(listing_without_backlog)
         await text_of(cluster, "group", "seek", "a@b", "-1h")
         described = await text_of(cluster, "group", "describe", "a@b")
         assert re.search(r"default/orders +0 +0 +3 +3 ", described)
