@@ -58,8 +58,8 @@ LIMITS = {
     ),
     "budget": Limit(
         [
-            (budget, "STAGE_NS", 60_000),
-            (budget, "ITERATION_NS", 150_000),
+            (budget, "STAGE_NS", 200_000),
+            (budget, "ITERATION_NS", 500_000),
             (leader_link, "LARGE_BYTES", 0),
         ],
         lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
