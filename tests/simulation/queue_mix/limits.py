@@ -27,13 +27,15 @@ from node.partition.queues import queue
 class Limit:
     """Lists the constants of a limit, and the features that a run needs or must lack to reach it.
 
-    `is_reached` inspects a scheduler that has just planned a turn.
+    `is_reached` inspects a scheduler that has just planned a turn. `prevented_by` names the limits
+    that would keep a run from reaching this one if they were scaled down too.
     """
 
     constants: list[tuple[object, str, int]]
     is_reached: Callable[[scheduler.LeaseScheduler], bool]
     needs: tuple[str, ...] = ()
     excludes: tuple[str, ...] = ()
+    prevented_by: tuple[str, ...] = ()
 
 
 def _has_full_key_index(planner: scheduler.LeaseScheduler) -> bool:
@@ -47,7 +49,12 @@ LIMITS = {
         lambda planner: planner._queue.row_count >= 12,
         needs=("ttl", "priority", "retries"),
     ),
-    "keys": Limit([(key_order, "KEY_GROUPS_MAX", 10)], _has_full_key_index, needs=("key_order",)),
+    "keys": Limit(
+        [(key_order, "KEY_GROUPS_MAX", 10)],
+        _has_full_key_index,
+        needs=("key_order",),
+        prevented_by=("budget",),
+    ),
     "dead_letters": Limit(
         [
             (queue, "LETTER_ROWS_MAX", 1),
@@ -58,8 +65,8 @@ LIMITS = {
     ),
     "budget": Limit(
         [
-            (budget, "STAGE_NS", 200_000),
-            (budget, "ITERATION_NS", 500_000),
+            (budget, "STAGE_NS", 60_000),
+            (budget, "ITERATION_NS", 150_000),
             (leader_link, "LARGE_BYTES", 0),
         ],
         lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
@@ -79,6 +86,7 @@ LIMITS = {
         lambda planner: sum(not one.source for one in planner.plan.sorted) > 1,
         needs=("delay",),
         excludes=("filter",),
+        prevented_by=("budget",),
     ),
 }
 

@@ -91,7 +91,7 @@ def draw_mix(seed: int) -> Mix:
         features += [name for name in _UNORDERED_FEATURES if random.random() < 0.6]
     return Mix(
         features=tuple(name for name in features if name not in LIMITS[target].excludes),
-        limits=(target, *others),
+        limits=(target, *(name for name in others if name not in LIMITS[target].prevented_by)),
         partitions=partitions,
         windows=windows,
     )
