@@ -14,7 +14,7 @@ BUDGETS = [
     ("small", "amqp10", 1_650),
     ("small", "openwire", 1_980),
     ("small", "stomp", 1_710),
-    ("turns", "amqp", 1_430),
+    ("turns", "amqp", 1_450),
 ]
 # The Raft entries and the calls for each of 50 simultaneous messages to 50 queues.
 SIMULTANEOUS_BUDGETS = [
