@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
+from quorumq.errors import TopicNotFound
 from tests.integration.drains import eventually
 from tests.integration.mirrors import is_promoted, until_mirror, values
 
@@ -21,7 +22,10 @@ async def give_up(client: Client, value: bytes) -> None:
 
 async def until_dead(client: Client, value: bytes) -> None:
     async def has_arrived() -> bool:
-        return value in await values(client, DEAD)
+        try:
+            return value in await values(client, DEAD)
+        except TopicNotFound:  # A new mirror creates its topics in the background.
+            return False
 
     await eventually(has_arrived)
 
