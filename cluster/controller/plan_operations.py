@@ -122,7 +122,19 @@ def _replace_removed_replicas(
     left = _permanent_blockers(catalog, view, orphaned)
     if left is None:
         return _progress_of(catalog, view, operation, orphaned)
+    if _awaits_controller_change(catalog, view):
+        return _progress(operation, left=1, text="leaving the controller group")
     return [_succeeded(operation, left)]
+
+
+def _awaits_controller_change(catalog: Catalog, view: ClusterView) -> bool:
+    """Returns whether a removed node still votes in the controller, which could lose its majority
+    if that node were stopped. A change that needs a dead node is not awaited."""
+    group = catalog.group(CONTROLLER_GROUP_ID)
+    assert group is not None, "a founded cluster has its controller group"
+    voters = (group.node_of(replica_id) for replica_id in group.observed.voters)
+    has_removed_voter = any(catalog.member(node_id) is None for node_id in voters)
+    return has_removed_voter and view.dead.isdisjoint(group.desired_nodes())
 
 
 def _permanent_blockers(

@@ -130,6 +130,32 @@ def test_a_drained_node_votes_in_the_controller_until_it_is_removed_if_it_is_nee
     assert harness.controller_nodes() == ([1, 3], [])
 
 
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_removal_ends_only_when_the_node_no_longer_votes_in_the_controller(nodes):
+    harness = Harness(nodes)
+    harness.start(m.OperationKind.DRAIN_NODE, node_id=2)
+    harness.settle()
+    removal = harness.start(m.OperationKind.REMOVE_NODE, node_id=2)
+    for _ in range(5):
+        for command in plan_operations(harness.catalog, harness.view()):
+            harness.apply(command)
+    assert harness.catalog.member(2) is None
+    assert harness.operation(removal).state == m.OperationState.RUNNING
+    harness.settle()
+    assert harness.operation(removal).state == m.OperationState.SUCCEEDED
+
+
+def test_a_removal_does_not_wait_for_a_dead_node_to_become_a_voter():
+    harness = Harness(4)
+    harness.settle()
+    harness.crash(2)
+    harness.crash(4)
+    removal = harness.start(m.OperationKind.REMOVE_NODE, node_id=2, force=True)
+    harness.settle()
+    assert harness.controller_nodes() == ([1, 3, 4], [])
+    assert harness.operation(removal).state == m.OperationState.SUCCEEDED
+
+
 def test_removing_a_live_node_drains_it_first() -> None:
     harness = Harness(4)
     topic = harness.topic(8, 3)
