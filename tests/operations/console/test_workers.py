@@ -10,6 +10,8 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
+from quorumq.v1.admin_pb2 import RemoveNodeRequest
+from tests.integration.stubs import stubs
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(400)]
 
@@ -45,7 +47,9 @@ async def test_a_worker_that_is_down_is_named_with_its_node(console, client, clu
     assert "worker 1 of node 2 is silent" in log
     assert "node 1000002" not in log
 
-    await client.admin.remove_node(1_000_002, force=True)
+    # The connection of `client` may belong to the stopped worker.
+    async with stubs(cluster.nodes[1].client_endpoint) as node:
+        await node.admin.RemoveNode(RemoveNodeRequest(node_id=1_000_002, force=True), timeout=30)
     await console.open("operations")
     await console.follow("Worker 1 of node 2")
     await expect(table).to_be_visible()
