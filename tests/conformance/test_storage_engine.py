@@ -274,4 +274,6 @@ def test_an_idle_engine_has_no_pressure(backend: Backend) -> None:
 
 
 def test_an_empty_engine_has_room_for_what_is_free(backend: Backend) -> None:
-    assert 0 < backend.engine.room_bytes <= backend.engine.disk_free_bytes()
+    # The room is an earlier sample of a disk that other tests write to.
+    assert backend.engine.room_bytes > 0
+    assert backend.engine.room_bytes == pytest.approx(backend.engine.disk_free_bytes(), abs=2**30)
