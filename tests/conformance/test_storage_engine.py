@@ -273,7 +273,10 @@ def test_an_idle_engine_has_no_pressure(backend: Backend) -> None:
     assert backend.engine.pressure == 0.0
 
 
-def test_an_empty_engine_has_room_for_what_is_free(backend: Backend) -> None:
-    # The room is an earlier sample of a disk that other tests write to.
-    assert backend.engine.room_bytes > 0
-    assert backend.engine.room_bytes == pytest.approx(backend.engine.disk_free_bytes(), abs=2**30)
+def test_an_empty_engine_has_room_for_what_is_free(backend: Backend, monkeypatch) -> None:
+    engine = backend.engine
+    # Other tests write to the same disk, so two samples of it differ.
+    free_bytes = engine.disk_free_bytes()
+    monkeypatch.setattr(engine, "disk_free_bytes", lambda: free_bytes)
+    assert 0 < engine.room_bytes <= free_bytes
+    assert engine.room_bytes == pytest.approx(free_bytes, abs=1 << 20)
