@@ -16,6 +16,9 @@ import pytest_asyncio
 from node.local_cluster import LocalCluster
 from node.store.salvage.checksums import Damage
 from node.store.salvage.tables import BLOB, Table
+from node.store.storage import wal
+from node.store.storage.durability import DurableMark
+from node.store.storage.folder import MARK
 from quorumq import QuorumqError, connect
 from tests import file_damage
 from tests.integration.command import Ended, quorumq
@@ -240,9 +243,17 @@ async def refusal_to_delete(cluster):
 
 
 def cut_wal(node, byte_count):
+    """Removes the last `byte_count` synced bytes of each write-ahead log, and all that follows.
+
+    A killed node can have written batches that it never synced. Losing only those is no damage.
+    """
     for directory in node.data_dir.rglob("engine"):
-        log = max(directory.glob("*.log"))
-        os.truncate(log, max(0, log.stat().st_size - byte_count))
+        log = wal.list_logs(directory)[-1]
+        last_synced = DurableMark.read(directory.parent / MARK)
+        unsynced = (offset for offset, number in wal._batches(log) if number > last_synced)
+        synced_bytes = next(unsynced, log.stat().st_size)
+        os.truncate(log, max(0, synced_bytes - byte_count))
+        assert last_synced not in (number for _, number in wal._batches(log))
 
 
 @pytest.mark.parametrize(
