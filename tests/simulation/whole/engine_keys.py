@@ -10,7 +10,7 @@ _WORDS = b"""
     accounts compacted compaction complete consumers coordinator core dedup departed dropped ended
     entries expiry fence group groups head holes idempotence idle import log mirror mqtt open
     origins owners part pending positions presence producer producers queues redrives remote route
-    rows serial sessions settled staged time times totals transactions undecided writer
+    rows serial series sessions settled staged time times totals transactions undecided writer
 """
 _PART = rb"(%b|[0-9a-f]+)" % b"|".join(_WORDS.split())
 _SEGMENT = rb"%b(/%b)*" % (_PART, _PART)
