@@ -260,7 +260,10 @@ def _progress_of(
         stuck += operation.node_id in nodes and not free
     text = f"{len(groups)} replicas to move"
     if stuck:
-        text += f"; {stuck} of them have no other live active node with disk room: add nodes"
+        text += (
+            f"; {stuck} of them have no other live active node with disk room: add nodes, "
+            "or lower the replication factor of their topics, including internal ones"
+        )
     return _progress(operation, left=len(groups), text=text)
 
 

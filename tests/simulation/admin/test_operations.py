@@ -174,6 +174,22 @@ async def test_a_drained_node_stays_while_the_controller_cannot_do_without_it(cl
 
 @pytest.mark.longer
 @simulated
+async def test_a_drain_without_a_spare_node_ends_with_a_lower_factor(cluster: SimCluster) -> None:
+    await create(cluster, 1, "t", partitions=2)
+    drain = (await ask(cluster, 1, methods.DRAIN_NODE, pb.DrainNodeRequest(node_id=3))).operation
+    await asyncio.sleep(3.0)
+    request = pb.GetOperationRequest(operation_id=drain.operation_id)
+    waiting = (await ask(cluster, 2, methods.GET_OPERATION, request)).operation
+    assert "lower the replication factor" in waiting.progress
+
+    lower = pb.AlterTopicRequest(name="t", config=pb.TopicConfig(replication_factor=2))
+    await ask(cluster, 2, methods.ALTER_TOPIC, lower)
+    assert (await ended(cluster, 1, waiting)).state == SUCCEEDED
+    assert await replica_nodes(cluster, 1, "t") == [[1, 2], [1, 2]]
+
+
+@pytest.mark.longer
+@simulated
 async def test_a_drain_is_cancelled(cluster: SimCluster) -> None:
     await create(cluster, 1, "t", partitions=2)
     error = await refused(
