@@ -79,7 +79,18 @@ def names_of(catalog: Catalog, groups: list[CatalogGroup]) -> str:
     for group in groups[:_NAMED_MAX]:
         owner = catalog.owner(group.owner)
         names.append("the controller" if owner is None else f"{owner.label} {group.partition}")
-    more = len(groups) - len(names)
+    return _list_names(names, total=len(groups))
+
+
+def owner_names_of(catalog: Catalog, groups: list[CatalogGroup]) -> str:
+    """Formats the groups' owners for display: "default/jobs, default/orders and 40 more"."""
+    owners = map(catalog.owner, {group.owner for group in groups})
+    names = sorted(owner.name for owner in owners if owner is not None)
+    return _list_names(names[:_NAMED_MAX], total=len(names))
+
+
+def _list_names(names: list[str], *, total: int) -> str:
+    more = total - len(names)
     return ", ".join(names) + (f" and {more} more" if more else "")
 
 

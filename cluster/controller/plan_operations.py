@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
-from cluster.controller.losses import is_lost, leaves_controller_able, names_of
+from cluster.controller.losses import is_lost, leaves_controller_able, names_of, owner_names_of
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
+    MESSAGE_CHARS_MAX,
     CatalogGroup,
     MemberState,
     Operation,
@@ -253,16 +254,17 @@ def _progress_of(
     """Reports the `groups` that still have a replica on the operation's node, and any that have
     nowhere to move it."""
     eligible = worker_loads(catalog, view.eligible)
-    stuck = 0
+    stuck = []
     for group in groups:
         nodes = catalog.desired_machines(group)
         free = any(node_id not in nodes for node_id in eligible)
-        stuck += operation.node_id in nodes and not free
+        if operation.node_id in nodes and not free:
+            stuck.append(group)
     text = f"{len(groups)} replicas to move"
     if stuck:
         text += (
-            f"; {stuck} of them have no other live active node with disk room: add nodes, "
-            "or lower the replication factor of their topics, including internal ones"
+            f"; {len(stuck)} of them have no other live active node with disk room: add nodes, "
+            f"or lower the replication factor of {owner_names_of(catalog, stuck)}"
         )
     return _progress(operation, left=len(groups), text=text)
 
@@ -301,6 +303,7 @@ def _imbalance(catalog: Catalog, view: ClusterView) -> int:
 def _progress(operation: Operation, *, left: int, text: str) -> list[c.CatalogCommand]:
     total = max(operation.steps_total, operation.steps_done + left)
     done = total - left
+    text = text[:MESSAGE_CHARS_MAX]  # A longer text would never equal the one that is stored.
     if (operation.steps_done, operation.steps_total, operation.progress) == (done, total, text):
         return []
     return [

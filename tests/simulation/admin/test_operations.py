@@ -180,7 +180,7 @@ async def test_a_drain_without_a_spare_node_ends_with_a_lower_factor(cluster: Si
     await asyncio.sleep(3.0)
     request = pb.GetOperationRequest(operation_id=drain.operation_id)
     waiting = (await ask(cluster, 2, methods.GET_OPERATION, request)).operation
-    assert "lower the replication factor" in waiting.progress
+    assert waiting.progress.endswith("lower the replication factor of default/t")
 
     lower = pb.AlterTopicRequest(name="t", config=pb.TopicConfig(replication_factor=2))
     await ask(cluster, 2, methods.ALTER_TOPIC, lower)

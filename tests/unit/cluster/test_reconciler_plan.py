@@ -362,6 +362,27 @@ def test_replicas_on_their_way_to_a_node_without_room_go_elsewhere() -> None:
     assert harness.operation(operation_id).state == m.OperationState.SUCCEEDED
 
 
+def test_a_waiting_drain_names_ten_of_the_topics_in_its_way() -> None:
+    harness = Harness(3)
+    harness.topic(3, 1, name="able-to-move")
+    for letter in "lkjihgfedcba":
+        harness.topic(2, 3, name=letter)
+    operation_id = harness.start(m.OperationKind.DRAIN_NODE, node_id=1)
+    harness.settle()
+    names = ", ".join(f"default/{letter}" for letter in "abcdefghij")
+    assert harness.operation(operation_id).progress.endswith(f"factor of {names} and 2 more")
+
+
+def test_progress_that_is_too_long_to_store_is_written_once() -> None:
+    harness = Harness(3)
+    for letter in "abcdef":
+        harness.topic(1, 3, name=letter * 200)
+    operation_id = harness.start(m.OperationKind.DRAIN_NODE, node_id=1)
+    harness.settle()
+    assert len(harness.operation(operation_id).progress) == m.MESSAGE_CHARS_MAX
+    assert plan_operations(harness.catalog, harness.view()) == []
+
+
 def test_a_drain_to_full_disks_only_says_so_and_goes_on_when_there_is_room() -> None:
     harness = Harness(4)
     harness.topic(5, 3)
