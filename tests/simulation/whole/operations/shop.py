@@ -44,6 +44,23 @@ class _Message:
     is_confirmed: bool = False
 
 
+def _redriven_max(subscriber, accounts):
+    """Returns how many redriven records the subscriber's account may count as received.
+
+    Records redriven to another subscription of its topic are in its backlog until it examines them,
+    so a removal of the backlog counts them too.
+    """
+    own = accounts[subscriber]
+    removed = account_rules.by_cause(*own.removals)
+    unexamined = removed["seek"] + removed["purge"] + removed["retention"]
+    for_others = sum(
+        account.dead_lettered
+        for other, account in accounts.items()
+        if other is not subscriber and other.topic == subscriber.topic
+    )
+    return own.dead_lettered + min(unexamined, for_others)
+
+
 class Shop:
     """`may_refuse` has the destinations that the operator has told to refuse messages."""
 
@@ -159,20 +176,23 @@ class Shop:
 
     async def check_accounts(self):
         site, world = self.site, self.site.world
+        accounts = {}
         for one in self.subscribers:
             queue = await site.insist(one.queue)
-            account = (await site.insist(site.client.admin.describe_subscription, *queue)).account
-            expected = self._expectation(one, account)
+            described = await site.insist(site.client.admin.describe_subscription, *queue)
+            accounts[one] = described.account
+        for one, account in accounts.items():
+            expected = self._expectation(one, accounts)
             world.violations += account_rules.violations(one, account, expected, world.facts)
             discarded = set(account_rules.by_cause(*account.removals)) - one.causes
             site.require(not discarded, "discarded instead of dead-lettered", (one, discarded))
 
-    def _expectation(self, subscriber, account):
+    def _expectation(self, subscriber, accounts):
         sent = [one for one in self.messages.values() if one.destination == subscriber.source]
         # A queue that was deleted begins a new account, and each dead letter may be redriven.
         is_whole = "deletion" not in subscriber.causes
         confirmed = sum(one.is_confirmed for one in sent) if is_whole else 0
-        most = len(sent) + account.dead_lettered if is_whole else NEVER
+        most = len(sent) + _redriven_max(subscriber, accounts) if is_whole else NEVER
         acknowledged = 0 if subscriber.causes else len(subscriber.acknowledged_at)
         return account_rules.Expectation(
             {
