@@ -415,7 +415,7 @@ class Cluster:
     def forget_leader(self, group_id: int, leadership: Leadership) -> None:
         """Discards a presumed leader that has replied that it does not lead."""
         node_id, term = leadership
-        self.host.peers.forget_leader(group_id, node_id=node_id, term=term)
+        self.host.forget_leader(group_id, node_id=node_id, term=term)
 
     async def transfer_leadership(self, group_id: int, *, from_node: int, to_node: int) -> None:
         """Asks the node that leads the group to transfer it to `to_node`. Raises PeerError."""

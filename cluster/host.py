@@ -276,6 +276,17 @@ class Host:
             return not self._outbox.avoids_leadership
         return self.peers.may_lead(node_id)
 
+    def forget_leader(self, group_id: int, *, node_id: int, term: int) -> None:
+        """Discards a presumed leader that has replied that it does not lead.
+
+        It may have refused only for a moment. A peer is then asked again, and the local replica
+        reports itself in its next turn, which a quiesced one would not have. That turn may wait for
+        a tick, so that a request which is refused again and again does not spin.
+        """
+        self.peers.forget_leader(group_id, node_id=node_id, term=term)
+        if node_id == self.node_id and group_id in self.groups:
+            self._pending_groups[group_id] = self.groups[group_id]
+
     def start_first_election(self, group: Group, preferred_nodes: tuple[int, ...]) -> None:
         """Gives a new group a leader without waiting for an election timeout.
 

@@ -222,6 +222,21 @@ async def test_a_consumer_continues_through_a_correction(cluster):
     assert values == [b"held", b"delayed"]
 
 
+@with_clocks(ahead_ms=DAY_MS)
+async def test_an_idle_partition_has_a_leader_soon_after_a_correction(cluster):
+    """The correction detaches the consumer with NOT_LEADER, although the leader stays."""
+    queue = await declared(cluster)
+    await set_topic(queue, placement="PLACEMENT_DEDICATED")
+    await cluster.until(lambda: cluster.brokers()[0].replicas.get(queue.group_id), "a move")
+    await queue.publish(b"first")
+    assert await queue.values() == [b"first"]
+    router = cluster.brokers()[0].router
+    async with queue.consumer():
+        move_clocks(cluster, -DAY_MS)
+        await cluster.until(lambda: abs(time_error_ms(queue)) < 100, "a correction")
+        await cluster.until(lambda: router.leadership(queue.group_id), "leader", within_s=0.2)
+
+
 @with_clocks
 async def test_a_settlement_that_is_applied_with_a_correction_is_answered(cluster, *, monkeypatch):
     queue = await declared(cluster)

@@ -59,6 +59,18 @@ async def test_a_node_that_stood_still_is_told_what_it_missed(cluster):
     assert {leader.match_index(member) for member in members} == {leader.last_index}
 
 
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+@asleep
+async def test_a_node_relearns_a_sleeping_leader_that_has_refused_a_request(cluster, *, asked):
+    group_id = next(local.group_id for local in cluster.brokers()[0].replicas.led())
+    router = cluster.brokers()[asked].router
+    known = router.leadership(group_id)
+    router.lost(group_id, known)
+    assert router.leadership(group_id) is None
+    await cluster.until(lambda: router.leadership(group_id) == known, "leader", within_s=0.5)
+    await cluster.until(lambda: all_sleep(cluster), "sleep", within_s=2)
+
+
 @pytest.mark.longer
 @asleep
 async def test_a_leader_without_a_quorum_does_not_sleep_on(cluster):
