@@ -15,7 +15,7 @@ such as exclusive queues, get them *published* like a client's messages.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
@@ -62,17 +62,42 @@ class DeadLetterRouter:
 
     async def route(self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit) -> Outcome:
         """Makes one attempt with a resolved plan. Raises RequestRefused."""
+        for key, destination in plan.destinations.items():
+            if destination.inherited and key not in transit.obstacles:
+                await self._store_inherited(plan, origin, transit, key)
         overflowing = await self.copies.store_all(plan, origin, transit)
         for key, bits in overflowing.items():
             if plan.destinations[key].redrives:
                 await self._redrive(plan, origin, transit, key, bits)
             if key not in transit.obstacles and (refused := transit.unanswered(key, bits)):
-                full = RequestRefused("QUOTA", "the queue has reached its maximum length")
-                self._note_refusal(plan, transit, key, refused, full)
+                self._note_refusal(plan, transit, key, refused, _queue_full())
         published = await self._publish(plan, transit)
         outcome = _outcome(plan, transit)
         self._count(plan, outcome, published)
         return outcome
+
+    async def _store_inherited(
+        self, plan: RoutePlan, origin: DeadLetterOrigin, transit: Transit, key: DestinationKey
+    ) -> None:
+        """Gives a queue its own copy of the letters that its topic has stored for a deleted queue.
+
+        The queue may begin after those copies, and the topic would ignore an ordinary repeat.
+        """
+        destination = plan.destinations[key]
+        inherited = transit.unanswered(key, destination.inherited)
+        if destination.topic is None or not inherited:
+            return
+        try:
+            stored = await self.copies.stored_in(
+                destination.topic.group_ids, key.addressee, replace(origin, bits=inherited)
+            )
+        except RequestRefused as refused:
+            transit.obstacles[key] = refused
+            return
+        attempt = Transit()
+        if await self.copies.store_all(plan.addressed(key, stored), origin, attempt):
+            transit.obstacles[key] = _queue_full()
+        transit.note_attempt(key, attempt)
 
     async def _redrive(
         self,
@@ -86,9 +111,7 @@ class DeadLetterRouter:
         subscription. Whether that stores them or is unavailable counts for the full queue."""
         attempt = Transit()
         await self.copies.store_all(await in_turns(plan.redriven(key, bits)), origin, attempt)
-        transit.note_stored(key, attempt.kept)
-        for obstacle in attempt.obstacles.values():
-            transit.obstacles[key] = obstacle
+        transit.note_attempt(key, attempt)
 
     async def _publish(self, plan: RoutePlan, transit: Transit) -> int:
         """Publishes the letters to the queues that need that, such as exclusive ones. Returns the
@@ -153,6 +176,10 @@ class DeadLetterRouter:
         )
         for letter_index in offsets_of(0, unroutable):
             self.events.unroutable.at_exchange(exchange, plan.letters[letter_index].record.subject)
+
+
+def _queue_full() -> RequestRefused:
+    return RequestRefused("QUOTA", "the queue has reached its maximum length")
 
 
 def _is_final(refused: RequestRefused) -> bool:

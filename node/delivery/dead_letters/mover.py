@@ -419,7 +419,7 @@ class _QueueMover:
         """Makes an attempt, and logs the destinations of the letters that must wait."""
         recorded = self._letters.series_of(origin.number).copies_from(origin.number)
         owed = OwedCopies(plan, recorded, lambda: self._digest(route).exchanges)
-        plan.off_route = owed.off_route
+        owed.mark_plan()
         outcome = await self._node.exchanges.route(plan, origin, self._transit)
         if copies := owed.changes(self._transit, outcome.waiting):
             await self._leader.dead_letters.record_copies(origin.number, copies)

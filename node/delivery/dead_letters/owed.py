@@ -4,6 +4,9 @@ A queue leaves a route for a while when it, or an exchange before it, is deleted
 A letter still *owes* it a copy then, until the queue returns or a new one joins the letter's route.
 If neither the queue nor any exchange has changed, the queue was unbound, and is owed nothing.
 
+A topic can outlive its queue. The next queue in that topic then *inherits* the owed letters, which
+the topic may have stored before that queue began.
+
 Exclusive queues are never owed a copy, since they do not return. Sets of letters are integers, as
 in transit.py.
 """
@@ -12,27 +15,39 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property
+from typing import NamedTuple
 
 from node.base.work.steps import Steps
-from node.delivery.dead_letters.routes import RoutePlan
+from node.delivery.dead_letters.routes import Destination, ReceivingQueue, RoutePlan
 from node.delivery.dead_letters.targets import subscription_id_of
 from node.delivery.dead_letters.transit import DestinationKey, Transit
 from node.partition.offset_bits import first_bit
 from node.partition.queues.tables import DeadLetterTable
 from node.partition.queues.update import LetterCopies
+from node.store.metadata.topics.model import SubscriptionKind
 
 _STORED = ""  # in place of the path of a queue that has its copy
-_MISSING = "missing"  # and of one that does not exist
 
 _Copies = Mapping[tuple[str, str], int]  # letters by queue and path, as in LetterCopies
+
+
+class _Path(NamedTuple):
+    """Identifies a queue and the exchanges before it. The log has these words, joined by spaces.
+    Before 0.8.0 it lacks the topic, and has a single word for a queue that does not exist."""
+
+    exchanges_id: str
+    queue_id: str = ""
+    topic_id: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> _Path:
+        return cls(*text.split(" "))
 
 
 class OwedCopies:
     """Compares a resolved plan with what the log has `recorded` about its letters.
 
-    `exchanges_id` identifies the present exchanges of the route. `off_route` has the letters that
-    owe a copy to a queue which the plan lacks.
+    `exchanges_id` identifies the present exchanges of the route.
     """
 
     def __init__(self, plan: RoutePlan, recorded: _Copies, exchanges_id: Callable[[], str]) -> None:
@@ -40,20 +55,32 @@ class OwedCopies:
         self._recorded = recorded
         self._exchanges_id = exchanges_id
         self._absent = self._find_absent() if recorded else {}
-        self.off_route = 0
+        self._orphaned = self._find_orphaned()
+
+    def mark_plan(self) -> None:
+        """Sets the plan's `off_route`, and what each of its destinations has `inherited`."""
         for (_, path), bits in self._absent.items():
             if path != _STORED:
-                self.off_route |= bits
+                self._plan.off_route |= bits
+        if self._orphaned:
+            for _, _, destination in self._destinations():
+                for bits in self._inherited_by(destination).values():
+                    destination.inherited |= bits
 
     def changes(self, transit: Transit, waiting: int) -> list[LetterCopies]:
         """Returns all copies of the letters that still wait, unless the log has them already."""
         if not waiting:
             return []
         copies = defaultdict(int, self._absent)
-        for queue, key, bits in self._destinations():
-            owed = transit.unanswered(key, bits)
-            copies[queue, self._paths[queue]] |= owed
-            copies[queue, _STORED] |= bits ^ owed
+        for queue, key, destination in self._destinations():
+            owed = transit.unanswered(key, destination.bits)
+            queue_id = destination.subscription.subscription_id if destination.subscription else ""
+            path = _Path(self._exchanges_id(), queue_id, queue.topic_id)
+            copies[queue.name, " ".join(path)] |= owed & ~destination.inherited
+            copies[queue.name, _STORED] |= destination.bits ^ owed
+            # These keep their former path, so that the next attempt recognizes them too.
+            for former, bits in self._inherited_by(destination).items():
+                copies[former] |= owed & bits
         present = _among(copies, waiting)
         if present == _among(self._recorded, waiting):
             return []
@@ -62,37 +89,46 @@ class OwedCopies:
     def _find_absent(self) -> _Copies:
         """Returns the recorded copies for queues that have left the route, and may return."""
         known = defaultdict[str, int](int)
-        for (queue, _), bits in self._recorded.items():
-            known[queue] |= bits
+        for (name, _), bits in self._recorded.items():
+            known[name] |= bits
         routed = defaultdict[str, int](int)
         rerouted = 0
-        for queue, _, bits in self._destinations():
-            routed[queue] |= bits
-            rerouted |= bits & ~known[queue]
+        for queue, _, destination in self._destinations():
+            routed[queue.name] |= destination.bits
+            rerouted |= destination.bits & ~known[queue.name]
         absent = {
-            (queue, path): bits & ~routed[queue]
-            for (queue, path), bits in self._recorded.items()
-            if path == _MISSING or path != self._paths[queue]
+            (name, path): bits & ~routed[name]
+            for (name, path), bits in self._recorded.items()
+            if not self._is_unchanged(name, _Path.parse(path))
         }
         return _among(absent, self._plan.bits & ~rerouted)
 
-    def _destinations(self) -> Iterator[tuple[str, DestinationKey, int]]:
+    def _is_unchanged(self, queue: str, path: _Path) -> bool:
+        queue_id = subscription_id_of(self._plan.catalog, self._plan.namespace, queue)
+        is_same_queue = bool(queue_id) and path.queue_id == queue_id
+        return is_same_queue and path.exchanges_id == self._exchanges_id()
+
+    def _find_orphaned(self) -> Mapping[str, _Copies]:
+        """Returns the recorded copies that are owed to deleted queues, by their topic's id."""
+        orphaned = defaultdict[str, dict[tuple[str, str], int]](dict)
+        for (name, text), bits in self._recorded.items():
+            path = _Path.parse(text)
+            if path.queue_id and self._plan.catalog.subscription_by_id(path.queue_id) is None:
+                orphaned[path.topic_id][name, text] = bits
+        return orphaned
+
+    def _inherited_by(self, destination: Destination) -> _Copies:
+        """A stream inherits nothing, because its readers see the earlier records of its topic."""
+        subscription = destination.subscription
+        topic = destination.topic
+        if topic is None or subscription is None or subscription.kind is SubscriptionKind.STREAM:
+            return {}
+        return _among(self._orphaned.get(topic.topic_id, {}), destination.bits)
+
+    def _destinations(self) -> Iterator[tuple[ReceivingQueue, DestinationKey, Destination]]:
         for key, destination in self._plan.destinations.items():
             if destination.queue is not None and destination.queue.topic_id:
-                yield destination.queue.name, key, destination.bits
-
-    @cached_property
-    def _paths(self) -> dict[str, str]:
-        """The present path to each queue."""
-        catalog = self._plan.catalog
-        queues = [queue for queue, _ in self._recorded]
-        queues += [queue for queue, _, _ in self._destinations()]
-        exchanges_id = self._exchanges_id()
-        paths = {}
-        for queue in queues:
-            queue_id = subscription_id_of(catalog, self._plan.namespace, queue)
-            paths[queue] = f"{exchanges_id} {queue_id}" if queue_id else _MISSING
-        return paths
+                yield destination.queue, key, destination
 
 
 def list_owed_queues(letters: DeadLetterTable, note: Callable[[str], None]) -> Steps[None]:

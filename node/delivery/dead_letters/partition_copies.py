@@ -135,7 +135,8 @@ class PartitionCopies:
                 fan_out = plan.exchange if is_paced else None
                 for index in await self._store_copies(share.host_id, request, fan_out):
                     stored_part = chunk[index]
-                    transit.note_stored(stored_part.destination, shares.pop(stored_part).bits)
+                    bits = shares.pop(stored_part).bits
+                    _note_stored(plan, transit, stored_part.destination, bits)
 
         async def store_alone(part: _Part) -> int:
             """Returns the letters that the partition has stored."""
@@ -150,10 +151,11 @@ class PartitionCopies:
         await ask_all(_equal_shares(shares), store_together)
         # Shares that a host has not confirmed are sent again, which their origin makes harmless.
         answers = await ask_all(list(shares), store_alone)
-        return self._note_answers(shares, answers, transit)
+        return self._note_answers(plan, shares, answers, transit)
 
     def _note_answers(
         self,
+        plan: RoutePlan,
         shares: Mapping[_Part, _Share],
         answers: Sequence[int | RequestRefused],
         transit: Transit,
@@ -166,7 +168,7 @@ class PartitionCopies:
                 is_deleted = self.router.is_deleted(part.partition.group_id)
                 transit.obstacles[key] = destination_deleted() if is_deleted else answer
                 continue
-            transit.note_stored(key, answer)
+            _note_stored(plan, transit, key, answer)
             if unstored := shares[part].bits & ~answer:
                 refused[key] = refused.get(key, 0) | unstored
         return refused
@@ -186,7 +188,7 @@ class PartitionCopies:
             except RequestRefused as refused:
                 transit.obstacles[key] = refused
                 continue
-            transit.note_stored(key, stored)
+            _note_stored(plan, transit, key, stored)
             host_id = 0 if key.addressee else self._reachable_host(topic)
             bits_by_partition = _split_by_partition(
                 topic, plan.letters, bits & ~stored, origin.partition
@@ -230,16 +232,32 @@ class PartitionCopies:
         """
         if not topic.growths:
             return 0
+        partitions_before_growth = len(topic.growths[-1].boundary_offsets)
+        group_ids = topic.group_ids[:partitions_before_growth]
+        return await self.stored_in(group_ids, addressee, replace(origin, bits=bits))
+
+    async def stored_in(
+        self, group_ids: Sequence[int], addressee: str, origin: DeadLetterOrigin
+    ) -> int:
+        """Returns those of `origin.bits` that any of the partitions has. Raises RequestRefused."""
 
         async def ask(group_id: int) -> int:
-            target = TargetPartition(group_id, addressee=addressee)
-            return await self.store.stored(target, replace(origin, bits=bits))
+            return await self.store.stored(TargetPartition(group_id, addressee=addressee), origin)
 
         stored = 0
-        partitions_before_growth = len(topic.growths[-1].boundary_offsets)
-        for answer in await ask_each(topic.group_ids[:partitions_before_growth], ask):
+        for answer in await ask_each(group_ids, ask):
             stored |= answer
         return stored
+
+
+def _note_stored(plan: RoutePlan, transit: Transit, key: DestinationKey, bits: int) -> None:
+    """Notes stored letters, unless their queue is gone. A partition can complete an append long
+    after the queue's deletion, for example when it regains its majority."""
+    subscription = plan.destinations[key].subscription
+    if subscription is None or plan.catalog.subscription_by_id(subscription.subscription_id):
+        transit.note_stored(key, bits)
+    else:
+        transit.obstacles[key] = destination_deleted()
 
 
 def _split_by_partition(

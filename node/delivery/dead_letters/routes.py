@@ -6,7 +6,7 @@ Sets of letters are bitmaps of their indexes (transit.py).
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol
 
 from node.base.filters.records import predicate_steps
@@ -20,7 +20,7 @@ from node.delivery.dead_letters.transit import DestinationKey
 from node.partition.offset_bits import offsets_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import Topic
+from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.metadata.topics.topic_settings import settings_of
 from quorumq.v1.records_pb2 import Record
@@ -108,6 +108,8 @@ class Destination:
     # Letters can reach a queue by different bindings, so these divide `bits` further.
     forms: dict[Hashable, int] = field(default_factory=dict)  # The others are stored unchanged.
     redrives: dict[ReceivingQueue, int] = field(default_factory=dict)  # for letters that it refuses
+    subscription: Subscription | None = None  # of `queue`, when the plan was resolved
+    inherited: int = 0  # letters that were owed to a deleted queue of the same topic (owed.py)
 
 
 @dataclass(slots=True)
@@ -166,6 +168,15 @@ class RoutePlan:
                 yield from plan._add_route([queue], skipped, letters)
         return plan
 
+    def addressed(self, key: DestinationKey, bits: int) -> RoutePlan:
+        """Returns the plan for copies that only the destination's queue receives."""
+        destination = self.destinations[key]
+        assert destination.subscription is not None, "the copies need an addressee"
+        addressed_key = DestinationKey(key.storage_id, destination.subscription.subscription_id)
+        plan = RoutePlan(self.catalog, self.namespace, self.exchange, self.letters)
+        plan.destinations[addressed_key] = replace(destination, bits=bits)
+        return plan
+
     def _add_route(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], bits: int
     ) -> Steps[None]:
@@ -201,15 +212,21 @@ class RoutePlan:
                 accepted = yield from self._matching(settings, bits)
             self.routed |= bits
             is_published = not addressee and self._is_published(topic)
-            self._add(queue, None if is_published else topic, accepted, addressee)
+            self._add(queue, None if is_published else topic, accepted, addressee, subscription)
         if delay_queues == len(queues):
             self.retried |= bits
 
     def _add(
-        self, queue: ReceivingQueue, topic: Topic | None, bits: int, addressee: str = ""
+        self,
+        queue: ReceivingQueue,
+        topic: Topic | None,
+        bits: int,
+        addressee: str = "",
+        subscription: Subscription | None = None,
     ) -> None:
         key = DestinationKey(queue.storage_id, addressee)
-        destination = self.destinations.setdefault(key, Destination(queue, topic))
+        first_of_topic = Destination(queue, topic, subscription=subscription)
+        destination = self.destinations.setdefault(key, first_of_topic)
         # Queues in one topic share a copy. A route lists those without a delay first.
         added = bits & ~destination.bits
         destination.bits |= added

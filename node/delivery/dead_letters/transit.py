@@ -81,6 +81,12 @@ class Transit:
         self.kept |= bits
         self.note_answered(key, bits)
 
+    def note_attempt(self, key: DestinationKey, attempt: Transit) -> None:
+        """Counts the results of a separate plan as those of one destination."""
+        self.note_stored(key, attempt.kept)
+        for obstacle in attempt.obstacles.values():
+            self.obstacles[key] = obstacle
+
     def note_answered(self, key: DestinationKey, bits: int) -> None:
         self.answered[key] = self.answered.get(key, 0) | bits
 

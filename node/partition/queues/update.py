@@ -188,7 +188,7 @@ class LetterRoute(NamedTuple):
 @dataclass(slots=True)
 class LetterCopies:
     """Names dead letters that were routed to a queue. `path` is empty if it has stored them, and
-    otherwise identifies the queue and the exchanges before it as they were then."""
+    otherwise identifies the queue, its topic and the exchanges before it as they were then."""
 
     queue: str
     path: str

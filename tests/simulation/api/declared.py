@@ -15,9 +15,10 @@ from tests.simulation.api.subscriber import subscribe
 class Declared:
     """Reaches one queue through the node `via`."""
 
-    def __init__(self, cluster, name):
+    def __init__(self, cluster, name, subscription="queue"):
         self.cluster = cluster
         self.name = name
+        self.subscription = subscription
         self.via = 1
 
     @property
@@ -61,7 +62,7 @@ class Declared:
     async def get(self, count=1, *, wait_ms=0):
         request = messaging.PullRequest(
             topic=self.name,
-            subscription="queue",
+            subscription=self.subscription,
             request_id="1",
             max_records=count,
             wait_ms=wait_ms,
@@ -88,7 +89,7 @@ class Declared:
     async def consumer(self, window=10):
         """Yields the list of the values that a consumer receives. It acknowledges none."""
         request = messaging.OpenSession(
-            topic=self.name, subscription="queue", window_records=window
+            topic=self.name, subscription=self.subscription, window_records=window
         )
         values = []
 
