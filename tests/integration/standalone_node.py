@@ -25,7 +25,9 @@ def _start(command, environment, log):
 class StandaloneNode:
     """Each `running` is one start on the same data, as a new container on the same volume."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, *arguments):
+        self.environment = {}  # can select the code of another release
+        self._arguments = arguments
         self.data_dir = folder / "data"
         self._log_path = folder / "node.log"
         *ports, self.containers_port, self.peer_port = free_ports(len(_LISTENERS) + 2)
@@ -49,9 +51,9 @@ class StandaloneNode:
         settings = {"data_dir": self.data_dir, "disk_ballast_bytes": 0, **listeners}
         settings["kafka_extra_listen"] = f"containers=127.0.0.1:{self.containers_port}"
         environment = {variable_of(name): str(one) for name, one in (settings | variables).items()}
-        command = [sys.executable, "-m", "node", "serve", "--standalone"]
+        command = [sys.executable, "-m", "node", "serve", "--standalone", *self._arguments]
         with self._log_path.open("w") as log:
-            process = _start(command, os.environ | environment, log)
+            process = _start(command, os.environ | self.environment | environment, log)
         try:
             await poll_until(lambda: process.poll() is not None or until in self.log, 0.05)
             yield process
