@@ -84,6 +84,12 @@ async def delete(queue, **conditions):
     return await queue.api.queues.delete_queue(request, ANYONE)
 
 
+async def restart(cluster):
+    await cluster.nodes[1].stop()
+    cluster.nodes[1].start()
+    await asyncio.sleep(5)
+
+
 async def counted(cluster):
     response = await api_of(cluster).admin.get_statistics(admin.GetStatisticsRequest(), ANYONE)
     return {one.name: one.dead_letter_records for one in response.topics}["default/dead"]

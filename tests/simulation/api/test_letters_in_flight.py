@@ -9,8 +9,15 @@ from node.delivery.dead_letters import storing
 from quorumq.v1 import routing_pb2 as routing
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.letters import AT_LEAST_ONCE, bind, create, delete, outcomes, reject_new
-from tests.simulation.api.test_owed_letters import restart
+from tests.simulation.api.letters import (
+    AT_LEAST_ONCE,
+    bind,
+    create,
+    delete,
+    outcomes,
+    reject_new,
+    restart,
+)
 
 pytestmark = pytest.mark.longer
 

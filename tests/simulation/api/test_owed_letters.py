@@ -21,6 +21,7 @@ from tests.simulation.api.letters import (
     delete,
     outcomes,
     reject_new,
+    restart,
     wait_reason,
     with_keys,
 )
@@ -54,12 +55,6 @@ async def owing_a_full_queue(cluster):
     await reject_new(source, *numbers(4))
     assert await outcomes(source, after_s=1) == dict(kept=2, waiting=2)
     return source, audit, full
-
-
-async def restart(cluster):
-    await cluster.nodes[1].stop()
-    cluster.nodes[1].start()
-    await asyncio.sleep(5)
 
 
 async def discard(queue, **more):
