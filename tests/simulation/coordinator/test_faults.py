@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -62,8 +63,11 @@ async def test_a_failover_at_every_moment_leaves_a_transaction_whole(cluster, *,
     for number in range(2, 50):
         value = b"%d" % number
         request = step(*(records(name, value) for name in topics), number=number, end=COMMIT)
-        group_id = coordinator_of(cluster, "~~s")
-        node = leading_node(cluster, group_of(cluster, "a") if victim[0] == "p" else group_id)
+        is_participant = victim == "participant"
+        group_id = group_of(cluster, "a") if is_participant else coordinator_of(cluster, "~~s")
+        # The balancer may be returning the leadership to the restarted node.
+        await cluster.until(partial(cluster.leader, group_id), "leader")
+        node = leading_node(cluster, group_id)
         other = cluster.nodes[node.node_id % 3 + 1]
         running = asyncio.ensure_future(insist(cluster, request, other.node_id))
         await asyncio.sleep((number - 2) * 0.0004)
