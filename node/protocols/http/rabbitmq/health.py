@@ -50,7 +50,8 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     async for topic in paced(topics):
         for partition in topology.partition_replicas(topic):
             live_nodes = [*map(topology.node_of, partition.live_replicas)]
-            if _is_needed_for_majority(own, live_nodes, len(partition.replicas)):
+            members = [*map(topology.node_of, partition.replicas)]
+            if _is_needed_for_majority(own, live_nodes, members):
                 critical.append({"name": topic.name, "type": "quorum"})
                 break
     if critical:
@@ -59,7 +60,7 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     # Only worker 0 of a node, which has the node's id, votes in the controller.
     reachable = {one.node_id for one in topology.listeners("amqp") if one.is_reachable}
     live = [node.node_id for node in nodes if node.node_id in reachable]
-    if _is_needed_for_majority(own, live, len(nodes)):
+    if _is_needed_for_majority(own, live, [node.node_id for node in nodes]):
         return _failed("the cluster would lose its majority if this node were stopped", queues=[])
     return _passed()
 
@@ -107,8 +108,9 @@ async def check_ready_for_clients(call: ManagementCall) -> JsonReply:
     return await check_connection_limit(call) if ready.status == 200 else ready
 
 
-def _is_needed_for_majority(node_id: int, live: Sequence[int], members: int) -> bool:
-    return node_id in live and len(live) - live.count(node_id) <= members // 2
+def _is_needed_for_majority(node_id: int, live: Sequence[int], members: Sequence[int]) -> bool:
+    """This node counts even if it is not `live`, since its other workers may only seem silent."""
+    return node_id in members and len(live) - live.count(node_id) <= len(members) // 2
 
 
 def _alarms(nodes: list[pb.NodeInfo]) -> JsonReply:
