@@ -15,7 +15,7 @@ pytestmark = pytest.mark.longer
 @with_amqp10(nodes=2, workers=2)
 async def test_a_worker_counts_the_other_workers_of_its_node(cluster, *, has_queue):
     worker = cluster.nodes[WORKER_ID_STEP + 2]
-    server = HttpAdapter(server_parts(worker, worker.broker), NO_PORT)
+    server = HttpAdapter(server_parts(worker, worker.broker, worker=1), NO_PORT)
     await server._runner.setup()
     api = Caller(server, "guest", "guest")
     if has_queue:
@@ -24,7 +24,7 @@ async def test_a_worker_counts_the_other_workers_of_its_node(cluster, *, has_que
     cluster.network.partition([2], [worker.node_id])
     await cluster.until(lambda: not worker.broker.router.reaches(2), "a silent worker")
     status, answer = await api.send("GET", "health/checks/node-is-quorum-critical")
-    assert status == 503
+    assert status == 503, answer
     assert "would lose" in answer["reason"]
     assert bool(answer["queues"]) == has_queue
     await server.close(grace_s=0.0)
