@@ -62,10 +62,11 @@ class Traffic:
 
     def __init__(self, call, seed=1):
         self.done = Counter()
+        self.is_wanted = True  # A cancellation can get lost in the `wait_for` that redis-py uses.
         self._call, self._random, self._stepped = call, Random(seed), asyncio.Event()
 
     async def run(self):
-        while True:
+        while self.is_wanted:
             with suppress(ConnectionError):
                 await self.step()
             self._stepped.set()
@@ -220,7 +221,8 @@ async def test_streams_move_under_traffic_and_kills(cluster, addresses, tmp_path
         status = await until(client, "move", lambda one: "still changes" in str(one.problems))
         assert status.state == pb.MIRROR_STATE_DRAINING
         assert not status.set_aside_topics, str(status)
-        writing.cancel()
+        traffic.is_wanted = False
+        await writing
         await promote(client, "move")
         copy = await enter(caller(addresses[0], 3))
         assert_same_streams(await stream_states(copy), originals := await stream_states(source))
