@@ -42,22 +42,26 @@ def check_batch(data: bytes) -> bool:
     records = _check_ingest(data)
     if records is None:
         if shares and None not in accepted_shares:
-            assert _refusal(data) is Reason.BATCH_TOO_LARGE, "splitting hid a defect"
+            assert _refusal(data).reason is Reason.BATCH_TOO_LARGE, "splitting hid a defect"
         return False
     placed: dict[int, pb.Record] = {}
     for share, accepted in zip(shares, accepted_shares, strict=True):
-        assert accepted is not None, "a share of a valid batch was refused"
+        if accepted is None:
+            # One record of a protocol adapter permits the higher priorities in its whole batch.
+            assert any(record.protocol_data for record in records), "a valid share was refused"
+            assert _refusal(bytes(share.batch)).message.startswith("priority is not within")
+            return True
         placed |= dict(zip(share.request_indexes, accepted, strict=True))
     assert placed == dict(enumerate(records))
     return True
 
 
-def _refusal(data: bytes) -> Reason | None:
+def _refusal(data: bytes) -> BatchRefused:
     try:
         ingest(data, _LIMITS, has_producer=True)
     except BatchRefused as error:
-        return error.reason
-    return None
+        return error
+    raise AssertionError("the batch was accepted this time")
 
 
 def _split(data: bytes) -> list[batches.PartitionShare]:
@@ -161,6 +165,7 @@ def _plain_batches() -> list[pb.RecordBatch]:
         [pb.Record(subject="a.b", headers=headers), pb.Record(value=bytes(500))],
         [pb.Record(dedup_id="one"), pb.Record(), pb.Record(), pb.Record(key=b"", dedup_id="two")],
         [pb.Record(priority=3, delay_ms=5, ttl_ms=7), pb.Record(deliver_at_ms=9, expires_at_ms=11)],
+        [pb.Record(protocol_data=b"adapted"), pb.Record(key=b"k", priority=200)],
     )
     made = [pb.RecordBatch(record_count=len(one), records={"records": one}) for one in lists]
     made[1].key_hashes.extend((1, 2, 3, 4))
