@@ -190,7 +190,11 @@ def check_batch(data: bytes) -> bool:
     returned = fetched(batch, count)
     records = read_back(returned)
     assert list(records) == list(range(count))
-    assert fetched(stored(returned), count) == returned
+    returned_again = fetched(stored(returned), count)
+    if attributes & CODEC_MASK == KafkaCodec.GZIP:  # Its header holds the present time.
+        assert read_back(returned_again) == records
+    else:
+        assert returned_again == returned
     # A varint can have several encodings, but the shortest one must come back unchanged.
     if not attributes & CODEC_MASK and plain_records(list(records.values())) == sent[HEADER_BYTES:]:
         assert returned[HEADER_BYTES:] == sent[HEADER_BYTES:]
