@@ -41,7 +41,7 @@ class _Path(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> _Path:
-        return cls(*text.split(" "))
+        return cls(*text.split(" ", 2))
 
 
 class OwedCopies:
