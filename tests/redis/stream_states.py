@@ -22,14 +22,15 @@ def fields(reply):
     return dict(zip(reply[::2], reply[1::2], strict=True))
 
 
-async def stream_states(call):
-    return {key: await stream_state(call, key) for key in await _stream_keys(call)}
+async def stream_states(call, pattern="*"):
+    return {key: await stream_state(call, key) for key in await _stream_keys(call, pattern)}
 
 
-async def _stream_keys(call):
+async def _stream_keys(call, pattern):
+    options = "MATCH", pattern, "COUNT", 1_000, "TYPE", "stream"
     cursor, keys = 0, []
     while cursor != b"0":
-        cursor, page = await call("SCAN", cursor, "COUNT", 1_000, "TYPE", "stream")
+        cursor, page = await call("SCAN", cursor, *options)
         keys += page
     return sorted(keys)
 

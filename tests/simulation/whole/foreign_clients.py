@@ -210,7 +210,8 @@ class RedisClients:
         """Returns the fields of each stream and of each of its groups."""
         node, found = await site.some_node(self._random), {}
         with closing(RedisCluster.connect(site.cluster, node.node_id)) as client:
-            states = await stream_states(client.call)
+            # The Kafka topics are listed too, and their keys change when a mirror adds partitions.
+            states = await stream_states(client.call, "stream-*")
         for key in _STREAMS:
             state = states.get(key.encode(), {})
             for group in state.pop(b"groups", ()):
