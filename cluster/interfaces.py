@@ -546,7 +546,7 @@ class NodeBeat:
     """A node's heartbeat to a peer, sent in the same envelope as its groups' heartbeats.
 
     wall_ms             the sender's wall clock, for measuring clock skew
-    leads               changes to the groups that it leads, or None if there are none
+    leads               changes to the groups that it leads; before 0.8.0, None if there are none
     avoids_leadership   it should not be made a leader
     asks_leads          it needs the complete list of groups that the receiver leads
     disk_full           it rejects records, and may soon reject other entries too

@@ -360,12 +360,13 @@ class Peers:
         self._leaders.pop(group_id, None)
         self._notify_watchers(group_id, gone=True)
 
-    def leads_for(self, node_id: int) -> Leads | None:
-        """Returns the leaderships to send in the next heartbeat, or None if the peer has them."""
+    def leads_for(self, node_id: int) -> Leads:
+        """Returns the leaderships to send in the next heartbeat. Without a change, the list is
+        empty, and its version shows the peer whether it has missed the last one."""
         state, version = self._nodes[node_id], self._leads_version
         since, state.leads_version_sent = state.leads_version_sent, version
         if since == version:
-            return None
+            return Leads((), version, since)
         if since:
             leads = Leads(self._changed_since(since), version, since)
         else:

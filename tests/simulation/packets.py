@@ -55,11 +55,11 @@ def _cache_key(envelope: Envelope) -> Hashable | None:
     """Returns None for an envelope that is unlikely to repeat."""
     key: list[Hashable] = []
     if (beat := envelope.beat) is not None:
-        if beat.leads is not None:
+        if beat.leads is not None and beat.leads.groups:
             return None
         # The wall clock differs in every beat, but only its width affects the encoded size.
         key += beat.wall_ms.bit_length(), beat.avoids_leadership, beat.asks_leads, beat.disk_full
-        key.append(beat.is_last_resort)
+        key += beat.is_last_resort, beat.leads
     for group_id, message in envelope.messages:
         kind = type(message)
         if (fields := _FIELDS.get(kind)) is None:

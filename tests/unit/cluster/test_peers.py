@@ -49,7 +49,7 @@ def test_leaderships_are_told_once_and_when_they_change() -> None:
     one.observe(GROUP, term=3, node_id=1, leads_here=True)
     assert led(beat(one, other)) == {GROUP: 3}
     assert other.leader_of(GROUP) == (1, 3)
-    assert beat(one, other).leads is None
+    assert led(beat(one, other)) == {}
     one.observe(GROUP + 1, term=2, node_id=1, leads_here=True)
     one.observe(GROUP, term=4, node_id=0, leads_here=False)
     assert led(beat(one, other)) == {GROUP: 0, GROUP + 1: 2}, "only what changed"
@@ -69,6 +69,19 @@ def test_who_missed_a_change_is_told_everything() -> None:
     beat(other, one)
     beat(one, other)
     assert [other.leader_of(GROUP + n) for n in range(3)] == [(1, 3)] * 3
+
+
+def test_a_lost_change_is_noticed_although_no_other_follows():
+    one, other = two()
+    beat(one, other)
+    beat(one, other)
+    assert not beat(other, one).asks_leads
+    one.observe(GROUP, term=3, node_id=1, leads_here=True)
+    one.leads_for(2)  # lost on its way
+    beat(one, other)
+    beat(other, one)
+    beat(one, other)
+    assert other.leader_of(GROUP) == (1, 3)
 
 
 def test_more_changes_than_are_kept_are_told_as_a_whole() -> None:
@@ -92,7 +105,7 @@ def test_what_was_forgotten_in_a_silence_is_asked_for_again() -> None:
     assert [other.tick() for _ in range(SILENCE_TICKS)][-1] == [1]
     other.forget_leads_of(1)
     assert other.leader_of(GROUP) is None
-    assert beat(one, other).leads is None
+    assert led(beat(one, other)) == {}
     assert beat(other, one).asks_leads
     beat(one, other)
     assert other.leader_of(GROUP) == (1, 3)
