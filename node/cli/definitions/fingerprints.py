@@ -44,6 +44,8 @@ class Fingerprints:
     # By the digest of the item, and then by that of the setting's name.
     items: dict[str, dict[str, str]] = field(default_factory=dict)
     file: str = ""  # The digest of the file and its passwords, if `items` describes all of it.
+    # The digests of the items that have differed on the node since it ran an earlier release.
+    inherited: list[str] = field(default_factory=list)
 
     @classmethod
     def parse(cls, text: str) -> Fingerprints:
@@ -71,7 +73,7 @@ class Fingerprints:
                 whole.update(text.encode())
             else:
                 items[key][name] = self._digest(text)
-        return Fingerprints(self.salt, dict(items), self._slow_digest(whole.hexdigest()))
+        return replace(self, items=dict(items), file=self._slow_digest(whole.hexdigest()))
 
     def has(self, item: Item) -> bool:
         return self._key(item) in self.items
@@ -95,6 +97,13 @@ class Fingerprints:
         items = {key: digests for key, digests in self.items.items() if key not in keys}
         items |= {key: digests for key, digests in earlier.items.items() if key in keys}
         return replace(self, items=items, file="")
+
+    def with_inherited(self, items: Collection[Item]) -> Fingerprints:
+        return replace(self, inherited=sorted(map(self._key, items)))
+
+    def inherited_among(self, items: Collection[Item]) -> set[Item]:
+        keys = set(self.inherited)
+        return {item for item in items if self._key(item) in keys}
 
     def attempted(self, earlier: Fingerprints) -> Fingerprints:
         """Returns the fingerprints by which every item of both versions counts as changed."""

@@ -86,7 +86,7 @@ class StartDefinitions:
             await update.apply_all()
         elif stored is None:
             await update.adopt()
-        elif wanted.file == applied.file:
+        elif wanted.file == applied.file and not applied.inherited:
             update.skip()
         else:
             await update.apply_changes()
@@ -152,13 +152,15 @@ class _Update:
             " applied",
             self._name,
         )
-        self._store_or_warn(self._wanted)
+        self._applied = self._wanted
         try:
             trial = await self._compare(everything)
             self._log_differences(trial)
             self._unapplied = _differing(trial)
+            self._wanted = self._wanted.with_inherited(self._unapplied)
         except Exception as error:  # Nothing may keep a node with data from starting.
             logger.warning("cannot compare %s with this node: %s", self._name, error)
+        self._store_or_warn(self._wanted)
         self._report()
 
     async def apply_changes(self) -> None:
@@ -169,7 +171,10 @@ class _Update:
             pending = await self._record_progress()
             trial = await self._compare(everything)
             self._log_differences(trial)
-            self._unapplied = pending | {item for item, _ in trial.planner.refusals}
+            refused = {item for item, _ in trial.planner.refusals}
+            inherited = self._applied.inherited_among(_differing(trial))
+            self._record_inherited(inherited)
+            self._unapplied = pending | refused | inherited
         except Exception as error:  # Nothing may keep a node with data from starting.
             logger.warning("cannot apply %s; the next start tries again: %s", self._name, error)
             self._unapplied = None
@@ -229,6 +234,12 @@ class _Update:
         self._store_or_warn(self._wanted.except_for(pending, self._applied))
         return pending
 
+    def _record_inherited(self, items: set[Item]) -> None:
+        """Keeps the differences that an earlier release has left, so that the next start warns."""
+        self._wanted = self._wanted.with_inherited(items)
+        if self._wanted.inherited != self._applied.inherited:
+            self._store_or_warn(self._applied.with_inherited(items))
+
     async def _compare(self, selects: Selection) -> Outcome:
         trial = await self._source.compare(self._client, selects)
         trial.refuse_losses()
@@ -276,6 +287,7 @@ class _Update:
             try:
                 pending = await self._record_progress()
                 differing = _differing(await self._compare(everything))
+                self._record_inherited(self._applied.inherited_among(differing))
                 self._unapplied = pending | (differing & (self._unapplied or set()))
             except Exception as error:  # It would stop the node.
                 logger.debug("cannot compare %s with this node: %s", self._name, error)

@@ -328,6 +328,22 @@ async def test_a_volume_of_an_earlier_release_keeps_its_state(root):
 
 
 @as_root
+async def test_the_warning_about_an_earlier_release_lasts_until_the_node_matches(root):
+    await root.apply(FILE)
+    async with new_volume(root) as volume:
+        for text in (WITH_QUEUE, WITH_QUEUE, WITH_QUEUE.replace("7d", "8d")):
+            assert "it would have created queue jobs" in await volume.start(text)
+            (warning,) = volume.warnings.current()
+            assert "1 of the definitions" in warning
+        await root.apply(text)
+        await poll_until(lambda: not volume.warnings.current(), interval_s=1)
+
+        await root.client.routing.delete_queue("jobs")
+        assert "have not changed" in await volume.start(text)
+        assert not volume.warnings.current()
+
+
+@as_root
 async def test_the_record_is_encrypted_with_the_volume(root):
     async with new_volume(root) as volume:
         await volume.start(FILE, is_first=True)
