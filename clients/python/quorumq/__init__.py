@@ -101,4 +101,4 @@ from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 from quorumq.transaction import Transaction as Transaction
 
-__version__ = "0.8.0"
+__version__ = "0.9.0.dev0"
