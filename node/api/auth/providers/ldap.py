@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import ssl
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -36,6 +35,7 @@ from node.api.auth.providers.provider import (
     cause_of,
     current_secret,
     principal_of,
+    tls_context,
 )
 from node.base.background.weak import ignore
 from node.base.config.login_checks import USER_NAME_VARIABLE
@@ -67,7 +67,7 @@ class LdapProvider:
         self._server_timeout_s = timeout_s / len(options.servers)
         self._servers = list(options.servers)  # Those that have failed move to the end.
         self._idle = {url: IdleConnections() for url in options.servers}
-        self._tls = ssl.create_default_context(cafile=options.ca_file)
+        self._tls = tls_context(options.ca_file)
         try:
             self._user_filter = LDAPFilter.from_string(options.user_filter)
         except ValueError as error:
@@ -180,24 +180,24 @@ class _Login:
     async def _bind_user(self, dn: str, password: str) -> None:
         if not dn or not password:  # The bind would succeed as an anonymous one (RFC 4513, 5.1).
             raise LoginDenied("the DN or the password is empty")
-        code = await self._connection.bind(dn, password)
-        if code in _DENIALS:
-            raise LoginDenied(f"the bind as {dn} was refused with {code.name}")
-        if code != LDAPResultCode.SUCCESS:
-            raise ProviderFailed(f"the bind of an account failed with {code.name}")
+        result = await self._connection.bind(dn, password)
+        if result.code in _DENIALS:
+            raise LoginDenied(f"the bind as {dn} was refused with {result.name}")
+        if not result.is_success:
+            raise ProviderFailed(f"the bind of an account failed with {result.name}")
         self._trace(f"bound as {dn}")
 
     async def _find(
         self, base: str, scope: SearchScope, condition: LDAPFilter, attribute: str
     ) -> SearchResultEntry:
-        code, entries = await self._connection.search(
+        result, entries = await self._connection.search(
             base, scope, condition, attribute=attribute, entries_max=2
         )
         if len(entries) > 1:
             raise LoginDenied(f"several entries in {base} match {condition}")
-        is_hidden = scope is SearchScope.BASE and code == LDAPResultCode.NO_SUCH_OBJECT
-        if code != LDAPResultCode.SUCCESS and not is_hidden:
-            raise ProviderFailed(f"the search for an account failed with {code.name}")
+        is_hidden = scope is SearchScope.BASE and result.code == LDAPResultCode.NO_SUCH_OBJECT
+        if not result.is_success and not is_hidden:
+            raise ProviderFailed(f"the search for an account failed with {result.name}")
         if not entries:
             raise LoginDenied(f"no readable entry in {base} matches {condition}")
         self._trace(f"found {entries[0].object_name} with {condition}")
@@ -221,24 +221,26 @@ class _Login:
 
     async def _groups_with(self, members: list[str]) -> list[str]:
         attribute = self._options.group_member_attribute
-        code, entries = await self._connection.search(
+        result, entries = await self._connection.search(
             self._options.group_base,
             SearchScope.SUBTREE,
             FilterOr([FilterEquality(attribute, member.encode()) for member in members]),
             attribute=_NO_ATTRIBUTES,
             entries_max=GROUPS_MAX + 1,
         )
-        if code != LDAPResultCode.SUCCESS and len(entries) <= GROUPS_MAX:
-            raise ProviderFailed(f"the search in ldap_group_base failed with {code.name}")
+        if len(entries) > GROUPS_MAX:
+            raise LoginDenied(f"the account has more than {GROUPS_MAX} groups")
+        if not result.is_success:
+            raise ProviderFailed(f"the search in ldap_group_base failed with {result.name}")
         return [entry.object_name for entry in entries]
 
 
 async def _bind_service_account(connection: LdapConnection, options: LdapOptions) -> None:
     assert options.bind_password_file is not None
     password = current_secret("ldap_bind_password_file", options.bind_password_file)
-    code = await connection.bind(options.bind_dn, password)
-    if code != LDAPResultCode.SUCCESS:
-        raise ProviderFailed(f"the bind of the service account failed with {code.name}")
+    result = await connection.bind(options.bind_dn, password)
+    if not result.is_success:
+        raise ProviderFailed(f"the bind of the service account failed with {result.name}")
 
 
 def escaped_for_dn(value: str) -> str:

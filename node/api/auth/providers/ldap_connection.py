@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import deque
+from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -24,8 +25,31 @@ _READ_BYTES = 8 << 10
 _IDLE_S_MAX = 1.0
 
 
+@dataclass(frozen=True, slots=True)
+class Result:
+    """Holds the outcome of a request.
+
+    The code is a plain number, because sansldap makes every code that it does not list compare
+    equal to SUCCESS.
+    """
+
+    code: int
+    name: str
+    diagnosis: str  # the server's own text
+
+    @classmethod
+    def of(cls, result: sansldap.LDAPResult) -> Result:
+        code = result.result_code
+        name = code.name if code.name in LDAPResultCode.__members__ else f"the code {code.value}"
+        return cls(code.value, name, result.diagnostics_message.rstrip("\0"))
+
+    @property
+    def is_success(self) -> bool:
+        return self.code == LDAPResultCode.SUCCESS
+
+
 class SearchResult(NamedTuple):
-    code: LDAPResultCode
+    result: Result
     entries: list[SearchResultEntry]
 
 
@@ -67,10 +91,10 @@ class LdapConnection:
         if self._transport is not None:
             self._transport.abort()
 
-    async def bind(self, dn: str, password: str) -> LDAPResultCode:
+    async def bind(self, dn: str, password: str) -> Result:
         self._client.bind_simple(dn, password)
         self._send()
-        return (await self._expect(sansldap.BindResponse)).result.result_code
+        return Result.of((await self._expect(sansldap.BindResponse)).result)
 
     async def search(
         self,
@@ -90,16 +114,16 @@ class LdapConnection:
         while True:
             message = await self._receive()
             if isinstance(message, sansldap.SearchResultDone):
-                return SearchResult(message.result.result_code, entries)
+                return SearchResult(Result.of(message.result), entries)
             if isinstance(message, SearchResultEntry):
                 entries.append(message)
 
     async def _start_tls(self, plain: asyncio.Transport, host: str, tls: ssl.SSLContext) -> None:
         self._client.extended_request(sansldap.ExtendedOperations.LDAP_START_TLS.value)
         self._send()
-        code = (await self._expect(sansldap.ExtendedResponse)).result.result_code
-        if code != LDAPResultCode.SUCCESS:
-            raise ProviderFailed(f"StartTLS was refused with {code.name}")
+        result = Result.of((await self._expect(sansldap.ExtendedResponse)).result)
+        if not result.is_success:
+            raise ProviderFailed(f"StartTLS was refused with {result.name}")
         # Anyone on the network could have appended a forged answer, so no buffer is kept.
         self._client = sansldap.LDAPClient()
         self._reader = asyncio.StreamReader()
