@@ -234,7 +234,7 @@ class ExternalAccounts:
             workers = range(min(len(line), _RECHECKS_MAX))
             await asyncio.gather(*(self._recheck(line, self._calls[method]) for _ in workers))
 
-    async def _recheck(self, line: deque[_Account], calls: ProviderCalls) -> None:
+    async def _recheck(self, line: deque[_Account], calls: ProviderCalls[Provider]) -> None:
         """Repeats logins until the line is empty or the provider fails, which ends no login."""
         while line:
             account = line.popleft()

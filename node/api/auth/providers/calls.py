@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from math import inf
+from typing import Generic, Protocol, TypeVar
 
 from node.api.auth.credentials import Password
-from node.api.auth.permissions import Principal
+from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.providers.provider import LoginDenied, Provider, ProviderFailed
 from node.base.background.timing import every
 from node.base.background.weak import ignore
@@ -25,14 +26,27 @@ _PAUSE_AFTER_FAILURE_S = 1.0
 _BUSY_WARNING_S = 30.0
 
 
-class ProviderCalls:
+class Watched(Protocol):
+    """The part of a `Provider` that the OIDC issuer has too."""
+
+    method: AuthMethod
+    title: str
+
+    async def probe(self) -> None: ...
+
+
+P_co = TypeVar("P_co", bound=Watched, covariant=True)
+T = TypeVar("T")
+
+
+class ProviderCalls(Generic[P_co]):
     """Lets CALLS_MAX calls run at a time, in order of arrival.
 
     A failed call keeps its turn for a further second, so clients that retry cannot flood a provider
     that fails quickly. The other turns stay usable, because the failure may concern only one name.
     """
 
-    def __init__(self, provider: Provider, counters: NodeCounters) -> None:
+    def __init__(self, provider: P_co, counters: NodeCounters) -> None:
         self.provider = provider
         self.problem = ""  # why the latest call has failed, or empty if it was answered
         self._counters = counters
@@ -58,23 +72,32 @@ class ProviderCalls:
             else:
                 self._turns.release()
 
-    async def log_in(self, credentials: Password) -> Principal:
+    async def log_in(self: ProviderCalls[Provider], credentials: Password) -> Principal:
         """Must be called within a `turn`. Raises LoginDenied or ProviderFailed."""
+        return await self.run(self.provider.log_in(credentials, ignore))
+
+    async def run(self, check: Awaitable[T]) -> T:
+        """Awaits a call that checks a login, and counts its outcome. Must be called within a
+        `turn`. Raises LoginDenied or ProviderFailed."""
         try:
             with _contained():
-                principal = await self.provider.log_in(credentials, ignore)
+                answer = await check
         except LoginDenied:
             self._count("denied")
             self._set_problem("")
             raise
         except ProviderFailed as failure:
             self._count("failed")
-            self._failed_at = self._now()
-            self._set_problem(str(failure))
+            self.note_failure(failure)
             raise
         self._count("allowed")
         self._set_problem("")
-        return principal
+        return answer
+
+    def note_failure(self, failure: ProviderFailed) -> None:
+        """Warns about the provider until it answers a call or a probe."""
+        self._failed_at = self._now()
+        self._set_problem(str(failure))
 
     async def watch_recovery(self) -> None:
         """Ends the warning about a failure even if nobody logs in afterwards."""
