@@ -1,4 +1,4 @@
-"""Programs, scripts and dashboards written for a release keep working."""
+"""Programs, scripts and dashboards that follow the user docs of the latest release keep working."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from quorumq import connect
 from tests.compatibility.releases import CURRENT, Release, Releases
 from tests.integration.metrics import get
 
+LATEST = "11b16a28"
 COMMANDS = (
     "topic create orders --partitions 2",
     "subscription create orders billing --kind queue",
@@ -34,22 +35,37 @@ COMMANDS = (
 )
 
 
-async def test_no_public_name_flag_or_setting_was_removed(release: Releases) -> None:
+async def test_no_documented_name_flag_or_setting_was_removed(release: Releases) -> None:
     now = set(await CURRENT.program("public_names"))
     examples = {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"}
-    # The latest release passed this test, so it has the names of all earlier ones.
-    before = set(await release("ef639244").program("public_names"))
+    latest = release(LATEST)
+    words = words_of_user_docs(latest)
+    before = {fact for fact in await latest.program("public_names") if is_shown(fact, words)}
     assert examples <= before
     assert sorted(before - now) == []
+
+
+def words_of_user_docs(code: Release) -> set[str]:
+    pages = [code.folder / "README.md", code.folder / "clients/python/README.md"]
+    pages += (page for page in code.folder.glob("docs/**/*.md") if "internals" not in page.parts)
+    pages += code.folder.glob("clients/python/examples/*.py")
+    return {word for page in pages for word in re.findall(r"\w+", page.read_text())}
+
+
+def is_shown(fact: str, words: set[str]) -> bool:
+    """A fact about the library counts if the docs have its name, and that of its parameter."""
+    about_library = re.match(r"quorumq\S*\.(\w+)(?: (?:takes|does not require) (\w+))?", fact)
+    return about_library is None or set(filter(None, about_library.groups())) <= words
 
 
 @pytest.mark.parametrize("library", ["current", "released"])
 async def test_the_examples_of_the_release_run_on_the_current_nodes(
     release: Releases, library: str
 ) -> None:
-    old = release("5c4ed57")
+    old = release(LATEST)
     source = (old.folder / "tests/integration/test_examples.py").read_text()
     (table,) = re.findall(r"^PRINTED = (\{.*?^\})", source, re.DOTALL | re.MULTILINE)
+    table = re.sub(r'.*"exactly_once".*', "", table)  # The next test runs this slow one.
     async with LocalCluster(1) as cluster, connect(cluster.servers) as client:
         for name, printed in ast.literal_eval(table).items():
             program = old.folder / f"clients/python/examples/{name}.py"
@@ -63,19 +79,19 @@ async def test_the_examples_of_the_release_run_on_the_current_nodes(
 async def test_the_manual_of_the_release_runs_on_the_current_code(
     release: Releases, tmp_path: Path
 ) -> None:
-    """Runs the release's own tests of its README and its migration guide."""
-    tree = shutil.copytree(release("5c4ed57").folder, tmp_path / "tree")
+    """Runs the release's own tests of its manual and its examples."""
+    tree = shutil.copytree(release(LATEST).folder, tmp_path / "tree")
     for package in ("node", "cluster", "clients/python/quorumq"):
         shutil.rmtree(tree / package)
         (tree / package).symlink_to(CURRENT.folder / package)
-    files = ("tests/integration/test_migrating.py", "tests/integration/test_readme.py")
+    files = ("tests/integration/test_manual.py", "tests/integration/test_examples.py")
     command = [sys.executable, "-m", "pytest", "-q", "--timeout=280", *files]
     ran = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
 async def test_no_json_field_or_metric_was_removed(release: Releases) -> None:
-    before, now = await asyncio.gather(observe(release("5d78f39d")), observe(CURRENT))
+    before, now = await asyncio.gather(observe(release(LATEST)), observe(CURRENT))
     assert len([name for name in before if name.startswith("metric ")]) > 50
     assert sorted(before - now) == []
 

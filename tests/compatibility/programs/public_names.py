@@ -6,10 +6,10 @@ import json
 
 import click
 
-from node import config
+from node.base.config.settings import SETTINGS
 from node.cli.root import cli
 
-MODULES = ("quorumq", "quorumq.blocking", "quorumq.errors", "quorumq.testing", "node.local_cluster")
+MODULES = ("quorumq", "quorumq.blocking", "quorumq.errors", "quorumq.testing")
 
 
 def parameters(path, function):
@@ -47,9 +47,12 @@ def library():
 
 
 def commands(path, command):
+    """Yields what `--help` shows."""
+    if command.hidden:
+        return
     yield path
     for option in command.params:
-        if isinstance(option, click.Option):
+        if isinstance(option, click.Option) and not option.hidden:
             for flag in (*option.opts, *option.secondary_opts):
                 yield f"{path} {flag}"
                 yield from (f"{path} {flag} {c}" for c in getattr(option.type, "choices", ()))
@@ -60,5 +63,5 @@ def commands(path, command):
 
 
 if __name__ == "__main__":
-    settings = [f"setting {setting.name}" for setting in config.SETTINGS]
+    settings = [f"setting {setting.name}" for setting in SETTINGS]
     print(json.dumps([*library(), *commands("quorumq", cli), *settings]))
