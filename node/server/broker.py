@@ -10,14 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from cluster import features
 from cluster.api import (
-    NO_JUMP,
     Bootstrap,
     CatalogMachine,
     Cluster,
     ClusterOptions,
-    IgnoredJump,
     Platform,
 )
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
@@ -200,12 +197,6 @@ class Broker:
         await self.cluster.stop()
         self.router.instances.close()
 
-    def _ignored_jump(self) -> IgnoredJump:
-        jump = self.cluster.time.ignored
-        if jump.ahead_ms and self.catalog.counters.machine_version < features.DATES_AHEAD:
-            return NO_JUMP  # Older nodes would date the same records differently.
-        return jump
-
     def _time_went_back(self) -> None:
         self._tasks.start(wake_parked(self.cluster, self.catalog), name="wake parked")
 
@@ -251,7 +242,7 @@ class Broker:
                 clock=self.cluster.running_clock,
                 offset_ms=self.cluster.time.offset_ms,
                 unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
-                ignored_jump=self._ignored_jump,
+                ignored_jump=lambda: self.cluster.time.ignored,
                 uptime_since_ms=self._uptime.since_ms,
                 request_correction=self._corrector.request,
                 skew_ms_max=self._options.clock_skew_ms_max,

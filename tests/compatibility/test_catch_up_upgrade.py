@@ -28,7 +28,7 @@ async def test_a_shared_group_catches_up_between_releases(release):
             received = [(await queue.get(timeout=30)).body for _ in bodies]
         assert sorted(received) == sorted(bodies)
 
-    old = release("ef639244").environment
+    old = release("11b16a28").environment
     async with (
         LocalCluster(environment=old, settings=SETTINGS, amqp=True) as cluster,
         await connect(cluster.servers) as client,

@@ -20,7 +20,7 @@ BATCH_BYTES = 64
 PROGRESS = 60  # records
 
 
-@pytest.mark.parametrize(("commit", "old_version"), tiered([("ef639244", 28), ("48456098", 27)]))
+@pytest.mark.parametrize(("commit", "old_version"), tiered([("11b16a28", 29), ("ef639244", 28)]))
 async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
     release: Releases, commit: str, old_version: int
 ) -> None:

@@ -17,6 +17,7 @@ from tests.compatibility import (
     upgrade_checks_26,
     upgrade_checks_27,
     upgrade_checks_28,
+    upgrade_checks_29,
 )
 from tests.compatibility.releases import Releases
 from tests.compatibility.upgrading import SETTINGS, outdated, upgrade, upgrade_all
@@ -48,7 +49,10 @@ async def finish(checks: list) -> None:
         pytest.param(
             "2d91155b", True, upgrade_checks_24, id="2d91155b", marks=pytest.mark.exhaustive
         ),
-        pytest.param("caa75d83", True, upgrade_checks_26, id="caa75d83"),
+        pytest.param(
+            "caa75d83", True, upgrade_checks_26, id="caa75d83", marks=pytest.mark.exhaustive
+        ),
+        pytest.param("48456098", True, upgrade_checks_27, id="48456098"),
     ],
 )
 async def test_data_and_behaviour_survive_an_upgrade_of_all_nodes_at_once(
@@ -70,9 +74,9 @@ async def test_data_and_behaviour_survive_an_upgrade_of_all_nodes_at_once(
     ("commit", "version", "package"),
     [
         pytest.param(
-            "48456098", 27, upgrade_checks_27, id="48456098", marks=pytest.mark.exhaustive
+            "ef639244", 28, upgrade_checks_28, id="ef639244", marks=pytest.mark.exhaustive
         ),
-        pytest.param("ef639244", 28, upgrade_checks_28, id="ef639244"),
+        pytest.param("11b16a28", 29, upgrade_checks_29, id="11b16a28"),
     ],
 )
 async def test_data_and_behaviour_survive_a_rolling_upgrade(

@@ -11,9 +11,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from google.protobuf.empty_pb2 import Empty
-
-from cluster.api import Cluster, peer_method
 from cluster.controller import commands as c
 from cluster.controller.model import (
     OperationKind,
@@ -37,7 +34,6 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from quorumq.v1 import admin_pb2 as pb
 
 REDRIVE_BYTES_MAX = 16_384  # of a request: the catalog keeps it for a day
-_KNOWS_SELECTIONS = peer_method("redrive.knows_selections", Empty, Empty)
 _COUNT_TIMEOUT_S = 2.0
 SOURCES_BYTES_MAX = 12_000  # The operation stores their names.
 _SEARCH_TIMEOUT_S = 5.0
@@ -47,14 +43,10 @@ _SEARCH_TIMEOUT_S = 5.0
 class AdminRedrives:
     """Serves Redrive for a caller that is authorized already."""
 
-    cluster: Cluster
     router: PartitionRouter
     access: CatalogAccess
     views: SubscriptionViews
     operations: AdminOperations
-
-    def __post_init__(self) -> None:
-        self.cluster.calls.serve(_KNOWS_SELECTIONS, _confirm)
 
     async def start(
         self, request: pb.RedriveRequest, call: Call, authorship: bytes
@@ -203,8 +195,3 @@ async def sources_of(
 
 def _stored_bytes(name: str) -> int:
     return len(name) + 3  # with protobuf's tag and length
-
-
-async def _confirm(request: Empty) -> Empty:
-    """Answers _KNOWS_SELECTIONS. Nodes of 0.6.0 ask it before they start a selection."""
-    return request

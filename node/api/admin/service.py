@@ -85,7 +85,7 @@ class AdminService:
         self.operations = AdminOperations(
             cluster, router, access, self.cluster.leader_view, replication
         )
-        self.redrives = AdminRedrives(cluster, router, access, subscription_views, self.operations)
+        self.redrives = AdminRedrives(router, access, subscription_views, self.operations)
         self.partitions = AdminPartitions(cluster, router, access, offsets, views)
         self.placement = AdminPlacement(cluster, router, access, self.topics, disk)
         self.definitions = TopicDefinitions(access, self.topics, self.placement, self.partitions)

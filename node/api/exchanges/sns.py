@@ -86,7 +86,6 @@ class SnsApi:
         admission: Admission,
         binding_rights: Callable[[Sequence[StoredBinding]], Iterator[Permission]],
     ) -> None:
-        self.require_version = core.topology.require_sns
         self._core = core
         self._catalog = core.catalog
         self._admission = admission

@@ -120,8 +120,8 @@ class LogWritingApi:
 
     async def _takes_ingested(self, local: LocalReplica, deadline: Deadline) -> bool:
         """Only the leader does, because another node would have to validate the batch again."""
-        version = features.KAFKA_BATCHES
-        if not local.store.leader_term or self.router.catalog.counters.machine_version < version:
+        version = features.SERVED_VERSION_MIN
+        if not local.store.leader_term:
             return False
         is_dedicated = local.group is local.raft
         if is_dedicated and local.store.machine.machine_version < version:

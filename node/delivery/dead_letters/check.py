@@ -11,7 +11,6 @@ from google.protobuf.wrappers_pb2 import BoolValue, StringValue
 
 from node.base.background.timing import QUICK_RETRY_S, poll_until, wait_at_most
 from node.base.rpc.call import HOLD_S, Deadline
-from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.store.metadata.events.resources import Target
@@ -36,17 +35,12 @@ class DeadLetterCheck:
         Raises RequestRefused unless every partition answers."""
         row = target.subscription
         request = StringValue(value=row.subscription_id if row else "")
-        if not (queues := self._queues(target.topic.number, request.value)):
+        if not self._queues(target.topic.number, request.value):
             return True
         deadline = deadline or Deadline(HOLD_S)
 
         async def ask(group_id: int) -> bool:
-            try:
-                return (await self._router.ask(group_id, self._drain, request, deadline)).value
-            except RequestRefused as refused:
-                if refused.reason != "FEATURE_NOT_ENABLED":
-                    raise
-                return not any(map(self._has_target, queues))  # An earlier release cannot tell.
+            return (await self._router.ask(group_id, self._drain, request, deadline)).value
 
         return all(await ask_each(target.topic.group_ids, ask))
 

@@ -61,9 +61,7 @@ class RoutingCore:
         self.catalog = catalog = partitions.catalog
         queues = QueueDirectory(catalog)
         self.barrier = barrier
-        self.topology = RoutingTopology(
-            access, queues, transient.directory, barrier, tasks, partitions.ensure_cluster_version
-        )
+        self.topology = RoutingTopology(access, queues, transient.directory, barrier, tasks)
         self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
         # The subscribers of a message from MQTT have it already, so it never leaves by a mapping.
         self.mqtt_router = ExchangeRouter(

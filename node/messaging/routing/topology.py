@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 
-from cluster import features
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.timing import SLOW_RETRY_S, retry
@@ -29,7 +28,6 @@ from node.messaging.routing.barrier import TopologyBarrier
 from node.messaging.routing.hashing import check_weight
 from node.messaging.routing.sns import changes
 from node.messaging.routing.sns.changes import Rebinding
-from node.messaging.routing.sns.model import states_subscription
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.routing import commands as r
@@ -59,9 +57,7 @@ class RoutingTopology:
         transient: TransientDirectory,
         barrier: TopologyBarrier,
         tasks: TaskGroup,
-        ensure_version: Callable[[int], Awaitable[None]],
     ) -> None:
-        self.require_sns = partial(ensure_version, features.SNS)
         self._catalog = access.catalog
         self._access = access
         self._queues = queues
@@ -86,8 +82,6 @@ class RoutingTopology:
         """Returns whether the exchange is new."""
         if wanted.name == DEFAULT_EXCHANGE:
             raise default_exchange_refusal()
-        if wanted.extra_bytes:
-            await self.require_sns()
 
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
@@ -102,7 +96,6 @@ class RoutingTopology:
 
     async def set_arguments(self, seen: StoredExchange, text: str, deadline: Deadline) -> bool:
         """Changes the recorded arguments. Returns False if they are no longer those of `seen`."""
-        await self.require_sns()
         is_set = False
 
         def make() -> r.SetExchangeArguments | None:
@@ -207,9 +200,6 @@ class RoutingTopology:
 
         An SNS subscription replaces one that differs only in its attributes.
         """
-        if any(row.sns_attributes or states_subscription(row) for row in bindings):
-            await self.require_sns()
-
         stated = {row.identity for row in bindings}
         implied_count = 0  # of the bindings to dead-letter queues that subscriptions bring along
 
@@ -224,7 +214,6 @@ class RoutingTopology:
 
     async def rebind(self, plan: Callable[[], Rebinding], deadline: Deadline) -> None:
         """Replaces bindings of SNS subscriptions in one step. Each attempt calls `plan`."""
-        await self.require_sns()
         await self._change(lambda: self._rebinding(*plan()), deadline)
 
     async def unbind(

@@ -1,4 +1,4 @@
-"""The checks that share a rolling upgrade from release 48456098, which has machine version 27.
+"""The checks that share an upgrade of all nodes from release 48456098, with machine version 27.
 
-They have the form that `upgrade_checks_28` describes.
+They have the form that `upgrade_checks` describes. The MQTT listener is on.
 """

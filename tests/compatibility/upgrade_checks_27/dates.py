@@ -1,4 +1,4 @@
-"""Nodes of both releases agree on the dates of records, and on the delays that count from them."""
+"""Records keep their dates, and the delays that count from them."""
 
 from quorumq import RecordOptions
 
@@ -21,8 +21,6 @@ async def check(_cluster, client):
     await client.admin.create_subscription(NAME, NAME, kind="queue")
     await client.admin.create_subscription(NAME, "unread", kind="queue")
     await send_and_receive(b"old")
-    yield
-    await send_and_receive(b"mixed")
     yield
     await send_and_receive(b"upgraded")
     async with client.reader(NAME, follow=False) as reader:

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster import features
 from tests.simulation.amqp10.harness import with_queue
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.letters import into
@@ -130,14 +129,6 @@ async def test_retention_counts_from_the_publish(cluster):
     await queue.publish(b"new")
     await cluster.until(lambda: store_of(queue).machine.first_offset, "trim", within_s=2 * GRACE_S)
     assert await queue.values() == [b"new"]
-
-
-@with_clocks(machine_version=features.DATES_AHEAD - 1)
-async def test_a_cluster_with_older_nodes_dates_records_as_they_do(cluster):
-    queue = await declared(cluster)
-    await jump(cluster, DAY_MS)
-    await assert_delay_works(queue)
-    assert store_of(queue).find(0).append_time_ms <= cluster.clock.wall_ms()
 
 
 @with_every_client

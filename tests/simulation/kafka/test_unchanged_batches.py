@@ -107,14 +107,6 @@ async def test_a_native_producer_cannot_send_the_encoding(cluster, client):
     assert "codec 1000 is not known" in answer.error.message
 
 
-@with_client(nodes=1, kind=KafkaCluster, machine_version=features.KAFKA_BATCHES - 1)
-async def test_a_cluster_with_older_nodes_transcodes(cluster, client):
-    await client.admin.create_topic(TOPIC)
-    await produce(cluster.connect(), batch(range(5)))
-    assert are_unchanged(cluster) == [False]
-    assert await fetched(cluster.connect()) == by_offset(range(5))
-
-
 @pytest.mark.longer
 @with_client(kind=KafkaCluster)
 async def test_a_batch_is_converted_when_it_has_to_pass_another_node(cluster, client):

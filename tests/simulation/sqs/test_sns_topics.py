@@ -5,7 +5,6 @@ import json
 
 import pytest
 
-from cluster import features
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused
 from node.protocols.sqs.sns import subscriptions, topics
@@ -214,12 +213,3 @@ async def test_the_routing_api_checks_the_arguments_of_a_subscription(sns):
     binding.source = "d"
     with pytest.raises(RequestRefused, match="fanout"):
         await routing.bind(pb.BindRequest(bindings=[binding]), RequestContext())
-
-
-@simulated(nodes=1, machine_version=features.SNS - 1)
-async def test_a_cluster_with_older_nodes_refuses_topics(cluster):
-    sns = Sns(Sqs(cluster))
-    assert (await sns.call("GetCallerIdentity"))["Account"] == ACCOUNT
-    with refused("InvalidState", "Upgrade all nodes"):
-        await sns.create("t")
-    assert await sns.call("ListTopics") == {"Topics": []}

@@ -63,7 +63,6 @@ class Topics(TopicOperations):
         return {"TopicArn": self._resolver.arn(name)}
 
     async def _declare(self, name: str, attributes: _Texts, tags: _Texts, call: SqsCall) -> None:
-        await self._sns.require_version()
         config = pb.ExchangeConfig(
             type=pb.EXCHANGE_TYPE_FANOUT,
             durable=True,
