@@ -107,12 +107,19 @@ func readIfPipe(path *string, secret *Secret) (err error) {
 	return err
 }
 
+// readSecret returns the one line of a file without the white space around it.
 func readSecret(path string) (Secret, error) {
 	text, err := readText(path)
-	if text = strings.TrimRight(text, "\r\n"); err == nil && text == "" {
-		err = fmt.Errorf("%s is empty", path)
+	text = strings.TrimSpace(text)
+	switch {
+	case err != nil:
+		return "", err
+	case text == "":
+		return "", fmt.Errorf("%s is empty", path)
+	case strings.ContainsAny(text, "\r\n"):
+		return "", fmt.Errorf("%s must have only one line", path)
 	}
-	return Secret(text), err
+	return Secret(text), nil
 }
 
 // readText drops a byte order mark, and decodes the UTF-16 that Windows PowerShell writes.

@@ -65,6 +65,20 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 	equal(t, strings.Contains(text.String(), "hunter2"), false)
 }
 
+func TestAPasswordFileHasOneLineWithoutSurroundingSpace(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "password")
+	is(t, os.WriteFile(path, []byte("\ufeff\n a b\u00a0\t\r\n"), 0o600), nil)
+	secret, err := readSecret(path)
+	is(t, err, nil)
+	equal(t, secret, "a b")
+
+	for _, text := range []string{" \n", "a\nb"} {
+		is(t, os.WriteFile(path, []byte(text), 0o600), nil)
+		_, err = readSecret(path)
+		equal(t, err != nil, true)
+	}
+}
+
 func TestATokenFileIsRereadAndOutlivesItsRemoval(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "token")
 	is(t, os.WriteFile(path, []byte("\ufeffone\r\n"), 0o600), nil)

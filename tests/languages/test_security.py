@@ -68,7 +68,7 @@ async def test_every_kind_of_credentials(library, secured, root, tmp_path):
     token = (await root.security.create_token(user)).secret
     cert_file, key_file = secured.issue_client_certificate(user)
     (tmp_path / "token").write_text(f"\ufeff{token}\r\n")
-    (tmp_path / "password").write_text(f"{PASSWORD}\n")
+    (tmp_path / "password").write_text(f" {PASSWORD}\u00a0\t\n\n")
     for credentials in (
         {"token": token},
         {"token_file": tmp_path / "token", "server_name": "localhost"},

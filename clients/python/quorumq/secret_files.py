@@ -33,8 +33,16 @@ def decode_text(source: str, data: bytes) -> str:
 
 
 def read_secret(name: str, path: FilePath) -> str:
-    """Returns a token or password without the line ending. Spaces can be part of a password."""
-    secret = read_text(name, path).rstrip("\r\n")
+    """Returns the token or password in the file that the option `name` gives. Raises ValueError."""
+    return secret_in(f"{name} {os.fspath(path)}", read_text(name, path))
+
+
+def secret_in(source: str, text: str) -> str:
+    """Returns the one line of a secret file without the white space around it, which editors and
+    shells add unseen. The libraries in other languages have the same rule. Raises ValueError."""
+    secret = text.strip()
     if not secret:
-        raise ValueError(f"{name} {os.fspath(path)} is empty")
+        raise ValueError(f"{source} is empty")
+    if "\n" in secret or "\r" in secret:
+        raise ValueError(f"{source} must have only one line")
     return secret

@@ -1,4 +1,7 @@
 import assert from "node:assert/strict";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { test } from "node:test";
 import { inspect } from "node:util";
 import { consumerSettings } from "../src/consumer/settings.js";
@@ -42,6 +45,18 @@ test("credentials stay out of inspection and off plaintext networks", () => {
   assert.doesNotMatch(inspect(credentials, { depth: null, showHidden: true }), /s3cret/);
   assert.match(credentials.exposure("broker.example:9400") ?? "", /without TLS/);
   assert.equal(credentials.exposure("localhost:9400"), undefined);
+});
+
+test("a password file has one line without surrounding space", (t) => {
+  const folder = mkdtempSync(join(tmpdir(), "quorumq-"));
+  t.after(() => rmSync(folder, { recursive: true }));
+  const options = { user: "ann", passwordFile: join(folder, "password") };
+  writeFileSync(options.passwordFile, "\ufeff\n secret\u00a0\t\r\n");
+  assert.equal(new Credentials(options, console).header(), "Basic YW5uOnNlY3JldA==");
+  for (const text of [" \n", "a\nb"]) {
+    writeFileSync(options.passwordFile, text);
+    assert.throws(() => new Credentials(options, console), TypeError);
+  }
 });
 
 test("a token function that always changes gets a limited number of retries", () => {

@@ -8,6 +8,8 @@ import re
 import secrets
 from pathlib import Path
 
+from quorumq.secret_files import read_secret
+
 logger = logging.getLogger(__name__)
 
 ROOT_TOKEN_LENGTH_MIN = 32
@@ -55,21 +57,21 @@ class RootToken:
         if self._path is None:
             return
         try:
-            secret = self._path.read_text(encoding="utf-8-sig").strip()
-        except OSError as error:
-            problem = f"cannot be read: {error.strerror}"
-        except UnicodeError:
-            problem = "is not UTF-8 text"
-        else:
-            if not re.fullmatch(r"[!-~]*", secret):
-                problem = "must hold one line of ASCII characters without spaces"
-            elif len(secret) < ROOT_TOKEN_LENGTH_MIN:
-                problem = f"has fewer than {ROOT_TOKEN_LENGTH_MIN} characters"
-            else:
-                self.digest = digest_of(secret)
-                self._problem = ""
-                return
-        if problem != self._problem:
-            logger.warning("root cannot log in: auth_root_token_file %s %s", self._path, problem)
-        self.digest = b""
-        self._problem = problem
+            self.digest = digest_of(_read_root_token(self._path))
+            self._problem = ""
+        except ValueError as error:
+            if str(error) != self._problem:
+                logger.warning("root cannot log in: %s", error)
+            self.digest = b""
+            self._problem = str(error)
+
+
+def _read_root_token(path: Path) -> str:
+    """Raises ValueError."""
+    setting = "auth_root_token_file"
+    secret = read_secret(setting, path)
+    if not re.fullmatch(r"[!-~]*", secret):
+        raise ValueError(f"{setting} {path} must hold ASCII characters without spaces")
+    if len(secret) < ROOT_TOKEN_LENGTH_MIN:
+        raise ValueError(f"{setting} {path} has fewer than {ROOT_TOKEN_LENGTH_MIN} characters")
+    return secret

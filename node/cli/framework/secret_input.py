@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from quorumq.secret_files import FILE_BYTES_MAX, decode_text, read_secret
+from quorumq.secret_files import FILE_BYTES_MAX, decode_text, read_secret, secret_in
 
 
 def ask_secret(what: str, *, confirm: bool = False) -> str:
@@ -14,11 +14,12 @@ def ask_secret(what: str, *, confirm: bool = False) -> str:
     if sys.stdin.isatty():
         prompt = what[0].upper() + what[1:]
         return str(click.prompt(prompt, hide_input=True, confirmation_prompt=confirm, err=True))
+    source = f"the {what} on standard input"
     try:
-        text = decode_text("standard input", sys.stdin.buffer.read(FILE_BYTES_MAX + 1))
+        text = decode_text(source, sys.stdin.buffer.read(FILE_BYTES_MAX + 1))
+        return secret_in(source, text)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    return _one_line(text.rstrip("\r\n"), f"standard input must hold the {what} on one line")
 
 
 def new_password(file: str | None) -> str:
@@ -26,13 +27,6 @@ def new_password(file: str | None) -> str:
     if file is None or file == "-":
         return ask_secret("new password", confirm=True)
     try:
-        password = read_secret("--new-password-file", file)
+        return read_secret("--new-password-file", file)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    return _one_line(password, f"{file} must hold the new password on one line")
-
-
-def _one_line(secret: str, complaint: str) -> str:
-    if not secret or "\n" in secret:
-        raise click.UsageError(complaint)
-    return secret

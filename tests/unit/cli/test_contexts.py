@@ -159,7 +159,7 @@ def test_concurrent_edits_are_all_kept(path: Path) -> None:
         ("quota set --principal a --produce-rate 10M", "10M"),
         ("quota remove", "either --principal or --namespace"),
         ("user create a --password hunter2", "No such option"),
-        ("user password a", "standard input must hold the new password"),
+        ("user password a", "the new password on standard input is empty"),
         ("whoami --user a", "--user (QUORUMQ_USER) needs QUORUMQ_PASSWORD or --password-file"),
         ("whoami --context=", "the name is empty"),
     ],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 from base64 import b64encode
 from pathlib import Path
@@ -101,16 +100,22 @@ def test_reprs_hide_secrets() -> None:
     assert "hunter2" not in repr(shown)
 
 
-@pytest.mark.parametrize(
-    "content",
-    [" pä ss ".encode(), codecs.BOM_UTF8 + " pä ss \r\n".encode(), " pä ss \n".encode("utf-16")],
-)
-def test_a_password_file_loses_only_its_mark_and_line_ending(
-    tmp_path: Path, content: bytes
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("text", ["pä ss", " pä ss \r\n", "\n\tpä ss\u00a0\n\n"])
+def test_a_password_file_loses_its_mark_and_surrounding_white_space(
+    tmp_path: Path, text: str, encoding: str
 ) -> None:
-    (path := tmp_path / "password").write_bytes(content)
+    (path := tmp_path / "password").write_bytes(text.encode(encoding))
     security = ChannelSecurity(ConnectOptions(user="u", password_file=path))
-    assert header(security) == "Basic " + b64encode("u: pä ss ".encode()).decode()
+    assert header(security) == "Basic " + b64encode("u:pä ss".encode()).decode()
+
+
+@pytest.mark.parametrize(("text", "problem"), [(" \n", "is empty"), ("hunter2\nb", "one line")])
+def test_a_password_file_has_one_line(tmp_path: Path, text: str, problem: str) -> None:
+    (path := tmp_path / "password").write_text(text)
+    with pytest.raises(ValueError, match=problem) as caught:
+        ChannelSecurity(ConnectOptions(user="u", password_file=path))
+    assert "hunter2" not in str(caught.value)
 
 
 def test_a_pipe_is_read_once() -> None:

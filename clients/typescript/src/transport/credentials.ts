@@ -106,9 +106,15 @@ function readText(name: keyof SecurityOptions, path: string): string {
   }
   // Windows PowerShell writes UTF-16. The decoder drops a byte order mark.
   const contents = new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? "utf-16le" : "utf-8").decode(bytes);
-  const trimmed = contents.replace(/[\r\n]+$/, "");
+  const trimmed = contents.trim();
   if (!trimmed) throw new TypeError(`${label(name)} ${path} is empty`);
   return trimmed;
+}
+
+function readSecret(name: keyof SecurityOptions, path: string): string {
+  const secret = readText(name, path);
+  if (/[\r\n]/.test(secret)) throw new TypeError(`${label(name)} ${path} must have only one line`);
+  return secret;
 }
 
 function loadCertificates(options: SecurityOptions): Certificates {
@@ -140,9 +146,9 @@ function headerLoader({ user, password, passwordFile, token, tokenFile }: Securi
 }
 
 function fileLoader(name: keyof SecurityOptions, path: string): () => string {
-  const first = readText(name, path);
+  const first = readSecret(name, path);
   // A pipe, as in `<(command)`, can be read only once.
-  return statSync(path).isFile() ? () => readText(name, path) : () => first;
+  return statSync(path).isFile() ? () => readSecret(name, path) : () => first;
 }
 
 function evaluate(token: SecurityOptions["token"]): unknown {

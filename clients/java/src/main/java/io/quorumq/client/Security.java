@@ -25,6 +25,9 @@ import javax.net.ssl.SSLException;
 
 /** Supplies the current certificates and credentials. After construction only the loop uses it. */
 final class Security {
+  // A byte order mark and white space. String.strip would keep a no-break space.
+  private static final Pattern AROUND_SECRET =
+      Pattern.compile("\\A\\x{FEFF}?\\p{IsWhite_Space}*|\\p{IsWhite_Space}+\\z");
   private static final Pattern TOKEN = Pattern.compile("[!-~]{1,15000}");
   private static final int FILE_BYTES_MAX = 4 << 20;
 
@@ -116,8 +119,10 @@ final class Security {
     if (option(file) == null) {
       return option(value);
     }
-    String secret = read(file).replaceAll("^\\x{FEFF}|[\r\n]+$", "");
-    Arguments.require(!secret.isEmpty(), file + " " + option(file) + " is empty");
+    String secret = AROUND_SECRET.matcher(read(file)).replaceAll("");
+    String source = file + " " + option(file);
+    Arguments.require(!secret.isEmpty(), source + " is empty");
+    Arguments.require(secret.lines().count() == 1, source + " must have only one line");
     return secret;
   }
 

@@ -52,6 +52,17 @@ class SecurityTest {
   }
 
   @Test
+  void passwordFileHasOneLineWithoutSurroundingSpace(@TempDir Path folder) throws IOException {
+    Path file = Files.writeString(folder.resolve("password"), "\uFEFF\n secret\u00A0\t\r\n");
+    var options = Map.of(SecurityOption.USER, "ann", SecurityOption.PASSWORD_FILE, file.toString());
+    assertEquals("Basic YW5uOnNlY3JldA==", new Security(options, Map.of()).authorization());
+    for (String text : List.of(" \n", "a\nb")) {
+      Files.writeString(file, text);
+      assertThrows(IllegalArgumentException.class, () -> new Security(options, Map.of()));
+    }
+  }
+
+  @Test
   void invalidTokenIsNotQuoted() {
     Map<SecurityOption, String> options = Map.of(SecurityOption.TOKEN, "top secret");
     var error = assertThrows(IllegalArgumentException.class, () -> new Security(options, Map.of()));
