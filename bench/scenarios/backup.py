@@ -45,7 +45,7 @@ async def run(setup: Setup) -> Result:
                 async with setup.measured() as usage, asyncio.TaskGroup() as tasks:
                     began = perf_counter()
                     backup = tasks.create_task(
-                        run_command(setup.cluster, "backup", "create", folder)
+                        run_command(setup.cluster, "backup", "create", folder, "--allow-clear-text")
                     )
                     during_per_s = await _produce_until(producer, backup)
                     seconds = perf_counter() - began

@@ -150,7 +150,7 @@ class ManyQueues:
         with tempfile.TemporaryDirectory(prefix="quorumq-backup-") as folder:
             self._reset_peaks()
             began = perf_counter()
-            await run_command(self._cluster, "backup", "create", folder)
+            await run_command(self._cluster, "backup", "create", folder, "--allow-clear-text")
             self._report(
                 backup_s=perf_counter() - began,
                 backup_rss_mb=self._peak_mb(),

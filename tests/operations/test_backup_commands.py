@@ -286,3 +286,18 @@ async def test_a_secured_cluster_gets_its_users_and_rights_back(tmp_path):
         *("ExportCatalog", "CapturePartition", "BeginRestore", "ImportCatalog", "EndRestore")
     }
     assert "scram" not in audit_file.read_text().lower()
+
+
+async def test_an_encrypted_cluster_is_backed_up_in_clear_text_only_on_request(
+    tmp_path, monkeypatch
+):
+    clear, sealed = str(tmp_path / "clear"), str(tmp_path / "sealed")
+    async with LocalCluster(1, encrypted=True) as cluster:
+        refused = await quorumq(cluster, "backup", "create", clear)
+        assert (refused.code, "--allow-clear-text" in refused.err) == (failures.USAGE, True)
+        assert not list(tmp_path.iterdir())
+        key = f"--encryption-key-file={cluster.key_file}"
+        assert (await quorumq(cluster, "backup", "create", sealed, key)).code == 0
+        assert (await quorumq(cluster, "backup", "create", clear, "--allow-clear-text")).code == 0
+        monkeypatch.setenv("QUORUMQ_BACKUP_ALLOW_CLEAR_TEXT", "true")
+        assert (await quorumq(cluster, "backup", "create", clear)).code == 0

@@ -22,7 +22,7 @@ _CLIENT_NAMES = (
     *("servers", "server_name", "context", "context_file"),
     *("tls", "ca_file", "client_cert_file", "client_key_file"),
     *("user", "password", "password_file", "token", "token_file"),
-    *("key", "key_file", "backup_key_file", "backup_key_command"),
+    *("key", "key_file", "backup_key_file", "backup_key_command", "backup_allow_clear_text"),
 )
 _KNOWN_VARIABLES = frozenset(map(variable_of, (*_NAMES, *_CLIENT_NAMES)))
 # Kubernetes and Docker's links define these for each service, such as `quorumq-kafka`.

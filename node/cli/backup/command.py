@@ -20,7 +20,7 @@ from node.base.encryption.key_source import KeySource
 from node.cli.backup import inventory, manifest, packs, reader
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.create import BackupCreation
-from node.cli.backup.encryption import unlock
+from node.cli.backup.encryption import EncryptedStore, unlock
 from node.cli.backup.errors import BackupDamaged, BackupFailed
 from node.cli.backup.manifest import BackupStore, Manifest
 from node.cli.backup.prune import plan_pruning, prune
@@ -34,6 +34,7 @@ from node.cli.framework.impacts import warn_of_losses
 from node.cli.framework.numbers import ByteSize
 from node.cli.framework.output import shown_bytes, shown_time
 from node.cli.framework.session import confirm, current_output, options, run, yes_option
+from node.cli.nodes.storage import uses_encryption
 from node.cli.security.keys import read_keys
 from node.store.metadata.topics.model import is_topic_name
 from node.store.objects.locations import open_store
@@ -126,13 +127,22 @@ def command() -> None:
 @command.command("create")
 @_store_options
 @_rate_option("32MiB")
-def create_backup(rate: int | None, **store_options: Any) -> None:
+@click.option(
+    "--allow-clear-text",
+    is_flag=True,
+    envvar="QUORUMQ_BACKUP_ALLOW_CLEAR_TEXT",
+    show_envvar=True,
+    help="Back up an encrypted cluster although no key is given.",
+)
+def create_backup(rate: int | None, allow_clear_text: bool, **store_options: Any) -> None:
     """Back up the cluster.
 
     Only what STORE lacks is transferred, so running the command again resumes it.
     """
 
     async def work(client: Client) -> tuple[Manifest, BackupCreation]:
+        if not (allow_clear_text or isinstance(store, EncryptedStore)):
+            await _refuse_encrypted_cluster(client)
         pace = Pace(_DEFAULT_RATE if rate is None else rate)
         async with _showing_progress() as progress:
             creation = BackupCreation(BackupCalls(client), store, pace, progress)
@@ -142,6 +152,16 @@ def create_backup(rate: int | None, **store_options: Any) -> None:
     backup, creation = run(work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
     _show_with_omissions(result, creation.left_out)
+
+
+async def _refuse_encrypted_cluster(client: Client) -> None:
+    if uses_encryption(await client.admin.get_cluster()):
+        raise BackupFailed(
+            "USAGE",
+            "the cluster is encrypted, but this backup would be in clear text. Give a key with"
+            " --encryption-key-file or --encryption-key-command (`quorumq key generate FILE`"
+            " creates one), or add --allow-clear-text",
+        )
 
 
 @command.command("list")
