@@ -105,6 +105,7 @@ type MirrorConfig struct {
 	CertificatePem    string                 `protobuf:"bytes,13,opt,name=certificate_pem,json=certificatePem,proto3" json:"certificate_pem,omitempty"`
 	Options           map[string]string      `protobuf:"bytes,14,rep,name=options,proto3" json:"options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	AllowDataLoss     *bool                  `protobuf:"varint,15,opt,name=allow_data_loss,json=allowDataLoss,proto3,oneof" json:"allow_data_loss,omitempty"`
+	AllowPlaintext    *bool                  `protobuf:"varint,16,opt,name=allow_plaintext,json=allowPlaintext,proto3,oneof" json:"allow_plaintext,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -240,6 +241,13 @@ func (x *MirrorConfig) GetOptions() map[string]string {
 func (x *MirrorConfig) GetAllowDataLoss() bool {
 	if x != nil && x.AllowDataLoss != nil {
 		return *x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *MirrorConfig) GetAllowPlaintext() bool {
+	if x != nil && x.AllowPlaintext != nil {
+		return *x.AllowPlaintext
 	}
 	return false
 }
@@ -1076,6 +1084,7 @@ type AlterMirrorRequest struct {
 	Secrets          *MirrorSecrets         `protobuf:"bytes,4,opt,name=secrets,proto3" json:"secrets,omitempty"`
 	ReplaceConflicts bool                   `protobuf:"varint,5,opt,name=replace_conflicts,json=replaceConflicts,proto3" json:"replace_conflicts,omitempty"`
 	AllowDataLoss    *bool                  `protobuf:"varint,6,opt,name=allow_data_loss,json=allowDataLoss,proto3,oneof" json:"allow_data_loss,omitempty"`
+	AllowPlaintext   *bool                  `protobuf:"varint,7,opt,name=allow_plaintext,json=allowPlaintext,proto3,oneof" json:"allow_plaintext,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1148,6 +1157,13 @@ func (x *AlterMirrorRequest) GetReplaceConflicts() bool {
 func (x *AlterMirrorRequest) GetAllowDataLoss() bool {
 	if x != nil && x.AllowDataLoss != nil {
 		return *x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *AlterMirrorRequest) GetAllowPlaintext() bool {
+	if x != nil && x.AllowPlaintext != nil {
+		return *x.AllowPlaintext
 	}
 	return false
 }
@@ -1481,7 +1497,7 @@ var File_quorumq_v1_mirrors_proto protoreflect.FileDescriptor
 const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/mirrors.proto\x12\n" +
-	"quorumq.v1\x1a\x19quorumq/v1/policies.proto\"\x8a\x05\n" +
+	"quorumq.v1\x1a\x19quorumq/v1/policies.proto\"\xcc\x05\n" +
 	"\fMirrorConfig\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x1e\n" +
 	"\n" +
@@ -1500,12 +1516,14 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\x06ca_pem\x18\f \x01(\tB\x03\x80\x01\x01R\x05caPem\x12,\n" +
 	"\x0fcertificate_pem\x18\r \x01(\tB\x03\x80\x01\x01R\x0ecertificatePem\x12?\n" +
 	"\aoptions\x18\x0e \x03(\v2%.quorumq.v1.MirrorConfig.OptionsEntryR\aoptions\x12+\n" +
-	"\x0fallow_data_loss\x18\x0f \x01(\bH\x01R\rallowDataLoss\x88\x01\x01\x1a:\n" +
+	"\x0fallow_data_loss\x18\x0f \x01(\bH\x01R\rallowDataLoss\x88\x01\x01\x12,\n" +
+	"\x0fallow_plaintext\x18\x10 \x01(\bH\x02R\x0eallowPlaintext\x88\x01\x01\x1a:\n" +
 	"\fOptionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x12\n" +
 	"\x10_keep_deleted_msB\x12\n" +
-	"\x10_allow_data_loss\"i\n" +
+	"\x10_allow_data_lossB\x12\n" +
+	"\x10_allow_plaintext\"i\n" +
 	"\rMirrorSecrets\x12\x1f\n" +
 	"\bpassword\x18\x01 \x01(\tB\x03\x80\x01\x01R\bpassword\x12\x19\n" +
 	"\x05token\x18\x02 \x01(\tB\x03\x80\x01\x01R\x05token\x12\x1c\n" +
@@ -1575,17 +1593,19 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\a_impact\"\x14\n" +
 	"\x12ListMirrorsRequest\"C\n" +
 	"\x13ListMirrorsResponse\x12,\n" +
-	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\xa8\x02\n" +
+	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\xea\x02\n" +
 	"\x12AlterMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01\x12#\n" +
 	"\vbytes_per_s\x18\x03 \x01(\x04H\x01R\tbytesPerS\x88\x01\x01\x123\n" +
 	"\asecrets\x18\x04 \x01(\v2\x19.quorumq.v1.MirrorSecretsR\asecrets\x12+\n" +
 	"\x11replace_conflicts\x18\x05 \x01(\bR\x10replaceConflicts\x12+\n" +
-	"\x0fallow_data_loss\x18\x06 \x01(\bH\x02R\rallowDataLoss\x88\x01\x01B\t\n" +
+	"\x0fallow_data_loss\x18\x06 \x01(\bH\x02R\rallowDataLoss\x88\x01\x01\x12,\n" +
+	"\x0fallow_plaintext\x18\a \x01(\bH\x03R\x0eallowPlaintext\x88\x01\x01B\t\n" +
 	"\a_pausedB\x0e\n" +
 	"\f_bytes_per_sB\x12\n" +
-	"\x10_allow_data_loss\"A\n" +
+	"\x10_allow_data_lossB\x12\n" +
+	"\x10_allow_plaintext\"A\n" +
 	"\x13AlterMirrorResponse\x12*\n" +
 	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"`\n" +
 	"\x1ePreviewMirrorAlterationRequest\x12>\n" +

@@ -41,6 +41,7 @@ class Mirrors(ServiceCalls):
         key_pem: str = "",
         dry_run: bool = False,
         allow_data_loss: bool = False,
+        allow_plaintext: bool = False,
     ) -> pb.CreateMirrorResponse:
         """Connects to `source`, such as "quorumq://host:9400", and creates a mirror of it.
 
@@ -55,6 +56,7 @@ class Mirrors(ServiceCalls):
             include_security=include_security,
             drain=drain,
             allow_data_loss=allow_data_loss or None,
+            allow_plaintext=allow_plaintext or None,
             bytes_per_s=bytes_per_s,
             replication_factor=replication_factor,
             keep_deleted_ms=milliseconds("keep_deleted_ms", keep_deleted_ms),
@@ -103,10 +105,14 @@ class Mirrors(ServiceCalls):
         token: str | None = None,
         key_pem: str | None = None,
         allow_data_loss: bool | None = None,
+        allow_plaintext: bool | None = None,
     ) -> pb.Mirror:
         """Changes settings or the secrets. Giving any secret replaces all of them."""
         request = pb.AlterMirrorRequest(
-            name=name, bytes_per_s=bytes_per_s, allow_data_loss=allow_data_loss
+            name=name,
+            bytes_per_s=bytes_per_s,
+            allow_data_loss=allow_data_loss,
+            allow_plaintext=allow_plaintext,
         )
         if (password, token, key_pem) != (None, None, None):
             request.secrets.SetInParent()

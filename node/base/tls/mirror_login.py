@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import re
 import ssl
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
+from urllib.parse import urlsplit
 
-from node.base.rpc.errors import bad_request
+from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.system_calls import private_file
 from quorumq.channel import CallFailed
 from quorumq.channel_security import ChannelSecurity, Presented
+from quorumq.http_proxy import is_loopback
 from quorumq.security_options import ConnectOptions
 from quorumq.tls_files import ClientTls
 from quorumq.v1.mirrors_pb2 import MirrorConfig, MirrorSecrets
@@ -29,10 +32,60 @@ def uses_tls(config: MirrorConfig) -> bool:
     return bool(config.tls or config.ca_pem or config.certificate_pem)
 
 
+def has_login(secrets: MirrorSecrets) -> bool:
+    return bool(secrets.password or secrets.token)
+
+
+def needs_tls(config: MirrorConfig, secrets: MirrorSecrets, address: str) -> bool:
+    """Returns whether the mirror may reach `HOST[:PORT][/PATH]` only with TLS.
+
+    A mirror of release 0.8.0 or earlier lacks `allow_plaintext`. It keeps copying, because a
+    standby that stopped with an upgrade would lose more than it protects.
+    """
+    is_allowed = config.allow_plaintext or not config.HasField("allow_plaintext")
+    return has_login(secrets) and not is_allowed and not _is_local(address)
+
+
+def exposed_address(config: MirrorConfig, secrets: MirrorSecrets) -> str:
+    """Returns a configured address that needs TLS and lacks it, or else an empty string."""
+    exposed = (one for one in _plaintext_addresses(config) if needs_tls(config, secrets, one))
+    return next(exposed, "")
+
+
+def exposure(address: str) -> str:
+    return (
+        f"refusing to send the mirror's login to {address[:200]} without TLS. Use TLS, or"
+        " accept the risk with config.allow_plaintext"
+    )
+
+
+def guard_first_login(config: MirrorConfig, stored: MirrorSecrets) -> None:
+    """Ends the exemption of an earlier release's mirror, unless it already has a login."""
+    if not (config.allow_plaintext or has_login(stored)):
+        config.allow_plaintext = False
+
+
+def _plaintext_addresses(config: MirrorConfig) -> Iterator[str]:
+    if not uses_tls(config):
+        yield from config.source.partition("://")[2].split(",")
+    management = config.options.get("management", "")  # RabbitMQ's API has a URL of its own.
+    if management.startswith("http://"):
+        yield management.removeprefix("http://").rpartition("@")[2]
+
+
+def _is_local(address: str) -> bool:
+    try:
+        return is_loopback(f"{urlsplit(f'//{address}').hostname}:0")
+    except ValueError:
+        return False
+
+
 def tls_context(config: MirrorConfig, secrets: MirrorSecrets) -> ssl.SSLContext | None:
     """Returns None for plaintext. Raises RequestRefused with the field that cannot be used."""
     if bool(config.certificate_pem) != bool(secrets.key_pem):
         raise bad_request("config.certificate_pem", "and secrets.key_pem must be given together")
+    if address := exposed_address(config, secrets):
+        raise RequestRefused("BAD_CONFIG", exposure(address))
     if not uses_tls(config):
         return None
     context = _trusting("config.ca_pem", config.ca_pem)

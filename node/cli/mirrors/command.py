@@ -55,6 +55,7 @@ from quorumq.v1.policies_pb2 import PolicyImpact
 
 _POLL_S = 0.25
 _DRAIN_WARNING_SUBJECT = "unless consumers are quick enough, this drain"
+_PLAINTEXT_HELP = "Allow a password or token to reach a source beyond loopback without TLS."
 
 _name_argument = click.argument("name", shell_complete=complete_mirror)
 _rate_option = click.option(
@@ -144,6 +145,7 @@ def command() -> None:
 )
 @pairs_option("--option", "pairs", help="A setting of this kind of source. Can be repeated.")
 @source_options
+@click.option("--allow-plaintext", is_flag=True, help=_PLAINTEXT_HELP)
 @click.option("--dry-run", is_flag=True, help="List what would be copied, but change nothing.")
 @yes_option
 def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any) -> None:
@@ -227,6 +229,7 @@ def resume(name: str, replace: bool, yes: bool) -> None:
     default=None,
     help="Whether a drain fills queues whose limits delete messages that the source would keep.",
 )
+@click.option("--allow-plaintext/--no-allow-plaintext", default=None, help=_PLAINTEXT_HELP)
 @click.option(
     "--secrets",
     "replaces",
@@ -239,6 +242,7 @@ def alter(
     name: str,
     bytes_per_s: int | None,
     allow_data_loss: bool | None,
+    allow_plaintext: bool | None,
     replaces: bool,
     dry_run: bool,
     yes: bool,
@@ -251,7 +255,7 @@ def alter(
     secrets = given_secrets(files) if replaces or any(files.values()) else {}
     if secrets and not any(secrets.values()):
         raise click.UsageError("neither QUORUMQ_SOURCE_PASSWORD nor QUORUMQ_SOURCE_TOKEN is set")
-    if bytes_per_s is None and allow_data_loss is None and not secrets:
+    if bytes_per_s is None and allow_data_loss is None and allow_plaintext is None and not secrets:
         raise click.UsageError("nothing to change")
 
     async def estimate(client: Client) -> PolicyImpact:
@@ -259,6 +263,7 @@ def alter(
             name=name,
             bytes_per_s=bytes_per_s,
             allow_data_loss=allow_data_loss,
+            allow_plaintext=allow_plaintext,
             secrets=secrets or None,
         )
         request = pb.PreviewMirrorAlterationRequest(alteration=alteration)
@@ -272,7 +277,11 @@ def alter(
             confirm_alteration(yes, estimate)
         mirror = run(
             lambda client: client.mirrors.alter_mirror(
-                name, bytes_per_s=bytes_per_s, allow_data_loss=allow_data_loss, **secrets
+                name,
+                bytes_per_s=bytes_per_s,
+                allow_data_loss=allow_data_loss,
+                allow_plaintext=allow_plaintext,
+                **secrets,
             ),
             changes=True,
         )

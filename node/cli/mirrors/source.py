@@ -33,6 +33,7 @@ _FLAGS = {
     "certificate_pem": "--source-cert-file",
     "key_pem": "--source-key-file",
     "tls to true": "--source-tls",
+    "allow_plaintext": "--allow-plaintext",
 }
 _FIELD = re.compile(rf"\b(?:config\.|secrets\.)?({'|'.join(_FLAGS)})\b")
 

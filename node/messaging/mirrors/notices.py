@@ -9,6 +9,7 @@ import heapq
 from collections.abc import Iterator
 from itertools import islice
 
+from node.base.tls.mirror_login import exposed_address
 from node.base.work.pace import paced
 from node.messaging.mirrors.progress import LISTED_MAX
 from node.store.metadata.catalog import TopicCatalog
@@ -103,3 +104,16 @@ def kept_topics(catalog: TopicCatalog, row: StoredMirror) -> Iterator[pb.MirrorN
         if topic is not None:
             text = f"{reason.decode()}, so it is kept until you delete it"
             yield pb.MirrorNote(subject=f"topic {topic.name}", message=text)
+
+
+def unconfirmed_plaintext(row: StoredMirror) -> Iterator[pb.MirrorNote]:
+    """Reports a mirror of an earlier release that logs in without TLS."""
+    config = pb.MirrorConfig.FromString(row.config)
+    if config.HasField("allow_plaintext"):
+        return
+    config.allow_plaintext = False
+    if address := exposed_address(config, pb.MirrorSecrets.FromString(row.secrets)):
+        yield pb.MirrorNote(
+            message=f"the login travels to {address} without TLS; create the mirror anew with TLS,"
+            f" or accept that with `quorumq mirror alter {row.name} --allow-plaintext`"
+        )

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 
 from cluster.api import RaftRefused, peer_method
 from node.base.rpc.errors import RequestRefused, bad_request
-from node.base.tls.mirror_login import tls_context
+from node.base.tls.mirror_login import needs_tls, tls_context, uses_tls
 from node.log.copying.capture_reader import Caller, CaptureReader
 from node.log.placement.choice import default_factor, shared_creation, shared_factors
 from node.messaging.mirrors.context import MirrorContext, MirrorWriter
@@ -214,6 +214,10 @@ class MirrorRun:
         """Returns a new context that verifies the source and presents the mirror's certificate, or
         None if the mirror uses plaintext. Raises RequestRefused."""
         return tls_context(self.config, self.secrets)
+
+    def may_connect(self, address: str) -> bool:
+        """Returns whether the login may be sent to a `HOST:PORT` that the source has named."""
+        return uses_tls(self.config) or not needs_tls(self.config, self.secrets, address)
 
     def refuse_settings(self, what: str, *names: str) -> None:
         """Raises RequestRefused if the mirror sets a field that its kind of source ignores."""

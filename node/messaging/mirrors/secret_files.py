@@ -14,7 +14,7 @@ from pathlib import Path
 from node.base.background.leading import while_leading
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
-from node.base.tls.mirror_login import SourceSecurity
+from node.base.tls.mirror_login import SourceSecurity, guard_first_login, tls_context
 from node.messaging.mirrors.context import MirrorContext
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from quorumq.secret_files import read_secret
@@ -62,11 +62,12 @@ class SecretFiles:
         login = stored | found
         if login == stored:
             return
+        guard_first_login(config, secrets)
         config.user = login["user"]
         secrets.password = login["password"]
         secrets.token = login["token"]
-        if row.peer_cluster_id:
-            SourceSecurity(config, secrets)  # This raises if the login is invalid.
+        check_secrets = SourceSecurity if row.peer_cluster_id else tls_context
+        check_secrets(config, secrets)  # This raises if the login cannot be used.
         await self._context.change(
             row,
             config=config.SerializeToString(deterministic=True),

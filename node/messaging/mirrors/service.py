@@ -25,7 +25,7 @@ from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
 from node.base.rpc.peer_channel import NodeChannels
-from node.base.tls.mirror_login import SourceSecurity, tls_context
+from node.base.tls.mirror_login import SourceSecurity, guard_first_login, tls_context
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.coordinator import RETRY_S_MAX, MirrorCoordinator
 from node.messaging.mirrors.failback.extents import Extents
@@ -108,6 +108,8 @@ class MirrorService:
         """Checks the source and stores the mirror. A dry run returns the plan instead."""
         deadline = Deadline.of(call)
         driver = self._driver(request.config)
+        if not request.config.allow_plaintext:
+            request.config.allow_plaintext = False  # It is absent in the mirrors of older releases.
         _check_creation(request)
         await self._context.access.current(deadline)
         if isinstance(driver, DrainingDriver) and not request.config.allow_data_loss:
@@ -294,6 +296,7 @@ def _definition(row: StoredMirror) -> tuple[pb.MirrorConfig, bytes]:
     """Returns the fields that must be equal for a creation to count as a repeat."""
     config = pb.MirrorConfig.FromString(row.config)
     config.ClearField("allow_data_loss")
+    config.ClearField("allow_plaintext")
     return config, row.secrets
 
 
@@ -323,12 +326,21 @@ def _altered(row: StoredMirror, request: pb.AlterMirrorRequest) -> StoredMirror:
             raise bad_request("allow_data_loss", "applies only to a mirror that drains queues")
         config.allow_data_loss = request.allow_data_loss
         new = replace(new, config=config.SerializeToString(deterministic=True))
-    if request.HasField("secrets"):
+    if request.HasField("secrets") or request.HasField("allow_plaintext"):
         _check_size(request)
+        stored = pb.MirrorSecrets.FromString(row.secrets)
+        secrets = request.secrets if request.HasField("secrets") else stored
+        guard_first_login(config, stored)
+        if request.HasField("allow_plaintext"):
+            config.allow_plaintext = request.allow_plaintext
         # Both raise RequestRefused for secrets that cannot be used.
         check_secrets = SourceSecurity if row.peer_cluster_id else tls_context
-        check_secrets(config, request.secrets)
-        new = replace(new, secrets=request.secrets.SerializeToString(deterministic=True))
+        check_secrets(config, secrets)
+        new = replace(
+            new,
+            config=config.SerializeToString(deterministic=True),
+            secrets=secrets.SerializeToString(deterministic=True),
+        )
     return new
 
 

@@ -54,6 +54,8 @@ async def describe(tools: MirrorTools, row: StoredMirror) -> pb.Mirror:
     status.set_aside_topics = row.set_aside_topics
     if row.phase is MirrorPhase.HANDED_OVER:
         status.notices.append(await notices.handed_over(catalog, row))
+    if row.phase in FOLLOWING_PHASES:
+        status.notices.extend(notices.unconfirmed_plaintext(row))
     status.notices.extend(notices.set_aside_topics(row))
     _add_notices_up_to_limit(status, notices.kept_topics(catalog, row))
     if row.phase is MirrorPhase.RUNNING:  # Any report is that of a cancelled promotion.

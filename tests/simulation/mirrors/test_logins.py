@@ -12,7 +12,7 @@ pytestmark = pytest.mark.longer
 
 @two_sites(nodes=1)
 async def test_secrets_that_do_not_fit_the_login_are_refused(_source, standby):
-    await standby.mirror()
+    await standby.mirror(allow_plaintext=True)
     assert await refusal(standby.alter(secrets=MirrorSecrets(password="p"))) == "BAD_REQUEST"
 
 

@@ -24,7 +24,7 @@ def test_a_renewed_token_is_used_and_an_empty_file_is_not(tmp_path, monkeypatch,
 
     async def scenario(source, standby):
         await source.client.admin.create_topic("t")
-        await standby.mirror()
+        await standby.mirror(allow_plaintext=True)
         for token in ("first-token", "second-token"):
             file.write_text(f"{token}\n")
             await standby.until(lambda _, token=token: presented[-1] == token)

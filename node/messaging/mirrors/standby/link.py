@@ -104,7 +104,8 @@ class SourceLink:
     @property
     def endpoints(self) -> list[str]:
         """The configured endpoints, followed by those that the source has reported."""
-        known = pb.StandbyPosition.FromString(self._run.current.position).endpoints
+        reported = pb.StandbyPosition.FromString(self._run.current.position).endpoints
+        known = filter(self._run.may_connect, reported)
         return list(dict.fromkeys((*given_endpoints(self._run.config), *known)))
 
     def silence_ms(self) -> int:

@@ -20,6 +20,7 @@ from kafka.protocol import admin, consumer, metadata, sasl
 
 from node.api.mirrors.sources import MirrorRun, SourceError
 from node.base.rpc.errors import bad_request
+from node.base.tls.mirror_login import exposure
 from node.protocols.kafka.messages import shares
 
 Address = tuple[str, int]
@@ -69,6 +70,7 @@ class Login:
         _, _, addresses = config.source.partition("://")
         self.bootstrap = [_address(address) for address in addresses.rstrip("/").split(",")]
         self.tls = run.ssl_context()
+        self.may_connect = run.may_connect
         self.user = config.user
         self.password = run.secrets.password
         self.token = run.secrets.token
@@ -140,6 +142,10 @@ class BrokerConnection:
             raise
 
     async def _connect(self) -> None:
+        host, port = self.address
+        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        if not self._login.may_connect(endpoint):  # A broker can advertise any address.
+            raise SourceError(exposure(endpoint))
         # Every broker serves version 0 of the request that lists its versions.
         self._versions[metadata.ApiVersionsRequest.API_KEY] = (0, 0)
         self._renew_at = math.inf
