@@ -69,7 +69,7 @@ class LocalCluster:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
         self.base_dir = base_dir or Path(tempfile.mkdtemp(prefix="quorumq-"))
-        self.base_dir.mkdir(parents=True, exist_ok=True)
+        self.base_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._settings = dict(settings or {})
         if workers != 1:
             self._settings["workers"] = workers

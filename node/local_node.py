@@ -23,6 +23,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 
 from node.base import config
+from node.base.private_files import GROUP_AND_OTHERS, remove_rights
 from node.base.system_calls import exit_code, on_exit
 from node.base.tls.certificates import hosts_of, read_certificates
 from node.server.workers.parent import PARENT_VARIABLE, WORKER_MODULE
@@ -273,6 +274,7 @@ class LocalNode:
         if self._process is None:  # A node that never ran has no former cluster to wait for.
             environment.setdefault(config.variable_of("founding_wait_ms"), "0")
         with self.log_path.open("ab") as log:
+            remove_rights(self.log_path, GROUP_AND_OTHERS)
             self._log_began = log.tell()
             self._process = self._spawn(environment, log)
 

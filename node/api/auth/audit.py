@@ -20,6 +20,7 @@ from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.tokens import without_tokens
 from node.base.encryption.keys import Keyring
 from node.base.encryption.lines import seal_line
+from node.base.private_files import make_log_private
 from node.base.rpc.errors import RequestRefused
 
 logger = logging.getLogger("audit")
@@ -45,6 +46,8 @@ class AuditLog:
     ) -> None:
         self._keyring = keyring
         self._node_id = node_id
+        if path is not None:
+            make_log_private(path)
         # This handler reopens the file after logrotate has moved it.
         self._file = WatchedFileHandler(path, encoding="utf-8", delay=True) if path else None
         self._denials = TokenBucket(DENIALS_PER_S, DENIALS_BURST)

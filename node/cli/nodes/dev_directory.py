@@ -94,7 +94,7 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
         if path is None:
             path = Path(stack.enter_context(TemporaryDirectory(prefix="quorumq-dev-")))
         path = path.expanduser().absolute()
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDONLY)
         stack.callback(os.close, descriptor)
         try:

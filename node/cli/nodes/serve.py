@@ -18,6 +18,7 @@ from node.base.config.near_misses import near_miss_warnings
 from node.base.config.other_brokers import other_broker_warning
 from node.base.config.sources import read_settings
 from node.base.config.standalone import DEFAULT_USER, DEFINITIONS, names_default_user
+from node.base.private_files import GROUP_AND_OTHERS
 from node.cli.framework import failures, option, signals
 from node.server.observability import logs
 from node.server.workers.parent import die_with_parent
@@ -95,6 +96,7 @@ def command(
     1 other failure.
     """
     signals.ignore_sighup()
+    os.umask(GROUP_AND_OTHERS)  # The workers inherit it.
     near_misses = list(near_miss_warnings(os.environ))
     try:
         given = read_settings(flags, os.environ, config_file)

@@ -36,6 +36,7 @@ from node.store.storage.folder import (
     MARK,
     MIGRATION_TRIAL,
     needs_migration,
+    protect_from_others,
     read_identity,
     take_lock,
     write_identity,
@@ -61,6 +62,7 @@ async def migrate(path: Path, *, dry_run: bool = False) -> MigrationResult:
             raise DataFolderUnusable(f"{path} is not a data folder: it has no identity.json")
         lock = take_lock(path)
         try:
+            protect_from_others(path)
             return await _migrate_locked(path, dry_run=dry_run)
         finally:
             os.close(lock)

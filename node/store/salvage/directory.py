@@ -106,7 +106,7 @@ def build(
         known = _readable_identity(source) or FolderIdentity(node_id, "")
         key = data_key.load_key(source, keyring, is_expected=known.needs_key)
     try:
-        target.mkdir(parents=True)
+        target.mkdir(mode=0o700, parents=True)
     except OSError as error:
         raise DataFolderUnusable(f"cannot create {target}: {error}") from error
     try:
@@ -164,6 +164,7 @@ def _salvage_in_place(
         raise DataFolderUnusable(f"{path} must first be converted with `quorumq migrate`")
     lock = folder.take_lock(path)
     try:
+        folder.protect_from_others(path)
         paths = [path] if is_set_aside else [path, *_workers_of(path)]
         return [_in_place(directory, node_id, dry_run, keyring) for directory in paths]
     finally:

@@ -166,7 +166,7 @@ class DurableMark:
     @classmethod
     def create(cls, path: Path) -> DurableMark:
         """Creates the file with mark 0, and syncs it and its directory. Raises OSError."""
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             # Allocate real blocks: on a full disk, a store into a mapped hole kills the process.
             os.pwrite(file, _encode_slot(0).ljust(_FILE_BYTES, b"\0"), 0)

@@ -36,6 +36,7 @@ from typing import Any
 from cluster.interfaces import Engine, LostDurableData, StorageError, shown
 from node.base.config import WORKERS_DIRECTORY, default_of
 from node.base.encryption.keys import Key, Keyring
+from node.base.private_files import make_tree_private
 from node.base.startup import (
     DataFolderInUse,
     DataFolderUnusable,
@@ -278,7 +279,7 @@ class DataFolder:
         if not size or self.disk_free_bytes() < self._limits.disk_free_bytes_min + size:
             return False
         temporary = ballast.with_name(_BALLAST + _TEMPORARY)
-        file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             allocate(file, size)
         except OSError as error:
@@ -432,11 +433,13 @@ class DataFolder:
 
 
 def lock_folder(path: Path) -> int:
-    """Creates, checks and locks a folder. Returns the lock's descriptor. Raises StartupError."""
+    """Creates, checks and locks a folder, and closes it to other accounts. Returns the lock's
+    descriptor. Raises StartupError."""
     with using_folder(path):
         _create_directory(path)
         _refuse_foreign(path)
         _refuse_unmigrated(path)
+        make_tree_private(path)
         return take_lock(path)
 
 
@@ -560,7 +563,7 @@ def _refuse_foreign(path: Path) -> None:
 
 def take_lock(path: Path) -> int:
     """Locks the folder, and returns a descriptor that holds the lock until it is closed."""
-    lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     gives_up_at = time.monotonic() + _ORPHANS_DIE_WITHIN_S
     while not _try_lock(lock):
         holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
@@ -573,6 +576,13 @@ def take_lock(path: Path) -> int:
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
+
+
+def protect_from_others(path: Path) -> None:
+    """Closes a stopped node's folder to other accounts, before a command writes copies into it.
+    Root does so only for its own node, because another may reach its folder through a group."""
+    if (path / _LOCK).stat().st_uid == os.geteuid():
+        make_tree_private(path)
 
 
 def _try_lock(lock: int) -> bool:
