@@ -17,7 +17,7 @@ from node.store.metadata.security.model import (
     is_given_prefix,
 )
 from node.store.metadata.topics.model import namespace_of
-from node.store.metadata.topics.names import escape, given_start, unescape
+from node.store.metadata.topics.names import escape, given_start, splits_escape
 
 _USING_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.READ, Action.ADMIN)
 _OVERSEEING = (Action.ADMIN, Action.DESCRIBE)
@@ -42,18 +42,18 @@ class GroupRules:
 
     def allows(self, action: Action, key: str) -> bool:
         """`key` is the escaped name of the group, and thus the name of its subscriptions."""
-        granted = self.actions_on(key, unescape)
+        granted = self.actions_on(key, given_start)
         if action is Action.DESCRIBE:
             return any(one not in CONFIG_ACTIONS for one in granted)
         if action is Action.DESCRIBE_CONFIGS and Action.ALTER_CONFIGS in granted:
             return True
         return action in granted or Action.ADMIN in granted
 
-    def actions_on(self, key: str, name_of: Callable[[str], str | None]) -> list[Action]:
+    def actions_on(self, key: str, name_of: Callable[[str], str]) -> list[Action]:
         """Returns the actions of the entries that match. Prefixes apply to `name_of(key)`."""
         actions = list(self._by_key.get(key, ()))
         if self._prefixes and key:
-            name = name_of(key) or key
+            name = name_of(key)
             actions += (one for prefix, one in self._prefixes if name.startswith(prefix))
         return actions
 
@@ -76,8 +76,7 @@ class RuleIndex:
             self._by_pattern.setdefault(rule.topic, []).append(rule)
             if rule.action in _USING_ACTIONS:
                 self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
-        # A lookup tries only the prefix lengths that occur. `prefix*` matches a stored name, and
-        # `prefix**` matches the name as the client gave it, before escaping.
+        # A lookup tries only the prefix lengths that occur.
         prefixes = {pattern for pattern in self._by_pattern if pattern.endswith("*")}
         given = set(filter(is_given_prefix, prefixes))
         self._prefix_lengths = sorted({len(pattern) - 1 for pattern in prefixes - given})
@@ -102,13 +101,24 @@ class RuleIndex:
                 yield rule
 
     def matching(self, topic: str | None) -> Iterator[AclRule]:
-        """Yields the entries that apply to a topic, or to the cluster if `topic` is None."""
+        """Yields the entries that apply to a topic, or to the cluster if `topic` is None.
+
+        A prefix matches the name as the client gave it. `prefix*` also matches the stored name,
+        because that is how it spells a character such as a colon: `shop.3A*` covers `shop:pay`.
+        Only a deny entry matches by a part of an escape, as `shop.*` does there.
+        """
         if topic is None:
             yield from self._on_cluster
             return
-        for pattern in ("", topic, ALL_TOPICS, *(topic[:n] + "*" for n in self._prefix_lengths)):
+        for pattern in ("", topic, ALL_TOPICS):
             yield from self._by_pattern.get(pattern, ())
-        if self._given_lengths:
-            given = given_start(topic)
-            for length in self._given_lengths:
-                yield from self._by_pattern.get(given[:length] + "**", ())
+        given = given_start(topic)
+        for length in self._prefix_lengths:
+            yield from self._by_pattern.get(given[:length] + "*", ())
+            if given[:length] == topic[:length]:
+                continue
+            for rule in self._by_pattern.get(topic[:length] + "*", ()):
+                if rule.is_deny or not splits_escape(topic, length):
+                    yield rule
+        for length in self._given_lengths:
+            yield from self._by_pattern.get(given[:length] + "**", ())

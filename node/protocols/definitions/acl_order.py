@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from node.api.names import given_start, is_given_prefix
+from node.api.names import given_start, is_given_prefix, splits_escape
 from node.protocols.definitions.planner import Change, Item, Planner
 from quorumq import methods
 from quorumq.admin import ServiceCalls
@@ -79,15 +79,27 @@ def _ordered_steps(current: Iterable[pb.AclEntry], wanted: Iterable[pb.AclEntry]
 
 
 def covers(pattern: str, other: str) -> bool:
-    """Returns whether a name or a prefix such as `orders.*` matches all that `other` matches.
+    """Returns whether a grant on a name or a prefix such as `orders.*` matches all that a grant on
+    `other` matches."""
+    if not pattern.endswith("*"):
+        return other == pattern
+    start = _without_wildcard(other)
+    names = [start]
+    if other.endswith("*") and not is_given_prefix(other):
+        names.append(f"{start}.3A.esc")  # It can also stand for escaped names, such as this one.
+    return all(_has_prefix(name, pattern) for name in names)
 
-    `a.b*` counts as covering `a.b**`, although it misses escaped names such as `a.b:c`. Otherwise
-    repeating an earlier release's import would revoke the one before it grants the other.
-    """
-    if is_given_prefix(pattern):
-        is_stored_prefix = other.endswith("*") and not is_given_prefix(other)
-        return not is_stored_prefix and given_start(other).startswith(pattern[:-2])
-    return other.startswith(pattern[:-1]) if pattern.endswith("*") else other == pattern
+
+def _without_wildcard(pattern: str) -> str:
+    return pattern.removesuffix("**" if is_given_prefix(pattern) else "*")
+
+
+def _has_prefix(name: str, pattern: str) -> bool:
+    prefix = _without_wildcard(pattern)
+    if given_start(name).startswith(prefix):
+        return True
+    is_stored_prefix = name.startswith(prefix) and not splits_escape(name, len(prefix))
+    return is_stored_prefix and not is_given_prefix(pattern)
 
 
 def includes(wide: pb.AclEntry, narrow: pb.AclEntry) -> bool:

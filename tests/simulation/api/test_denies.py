@@ -77,6 +77,13 @@ def test_a_deny_takes_away_its_own_action_and_admin(deny, topic, subscription, e
     assert lost(deny, topic, subscription) == expected
 
 
+def test_a_prefix_that_ends_within_an_escape_denies_the_name_but_does_not_grant_it():
+    payroll = f"a/{escape('shop:payroll')}"
+    assert lost("admin a/shop.*", payroll) == ON_TOPICS
+    assert lost("admin b/*", payroll, allow="admin a/shop.*") == ON_TOPICS
+    assert lost("admin b/*", payroll, allow="admin a/shop.3A*") == ""
+
+
 def test_the_cluster_is_a_resource_of_its_own_as_in_kafka():
     assert lost("admin cluster", "a/b", allow="admin a/*") == ""
     rights = authorizer(entry("ada", "alter cluster"), entry("ada", "alter_configs cluster"))

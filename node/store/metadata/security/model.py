@@ -35,9 +35,9 @@ def is_user_principal(principal: str) -> bool:
 
 
 def is_given_prefix(pattern: str) -> bool:
-    """Returns whether an ACL pattern is a topic prefix that applies to names before escaping.
+    """Returns whether an ACL pattern is a topic prefix that applies only to names before escaping.
 
-    `mail.*` also matches `mail:out`, which is stored as `mail.3Aout.esc`. `mail.**` does not.
+    `mail.3A*` also matches `mail:out`, which is stored as `mail.3Aout.esc`. `mail.3A**` does not.
     """
     return pattern.endswith("**") and ":" not in pattern
 

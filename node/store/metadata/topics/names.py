@@ -19,6 +19,7 @@ _HASHED = ".sha"
 _LENGTH_MAX = 200
 _UNSAFE_BYTE = re.compile(rb"\A_|[^A-Za-z0-9_-]")
 _ESCAPED_BYTE = re.compile(rb"\.([0-9A-F]{2})")
+_CONTINUATION_BYTE = re.compile(r"\.[89AB][0-9A-F]")  # of UTF-8
 # The incomplete `.XX` that can remain where a long name was cut before its hash.
 _CUT_BYTE = re.compile(r"\.[0-9A-F]?(?=\.[0-9a-f]{64}\.sha\Z)")
 
@@ -73,3 +74,17 @@ def given_start(resource: str) -> str:
     if name.endswith(_HASHED) and len(name) == _LENGTH_MAX:
         return namespace + slash + readable_start(_CUT_BYTE.sub("", name))
     return namespace + slash + (unescape(name) or name)
+
+
+def splits_escape(resource: str, length: int) -> bool:
+    """Returns whether the first `length` characters of `[NAMESPACE/]NAME` end within something that
+    `escape` has written. `shop.` does in `shop.3Apay.esc`, and is thus no prefix of `shop:pay`."""
+    if length >= len(resource) or given_start(resource) == resource:
+        return False
+    start = resource.rfind("/") + 1
+    suffix_dots = 1 if resource.endswith(_ESCAPED) else 2
+    if length > len(resource.rsplit(".", suffix_dots)[0]):
+        return True
+    is_within_byte = "." in resource[start:length][-2:]
+    is_within_character = _CONTINUATION_BYTE.match(resource, length) is not None
+    return is_within_byte or is_within_character
