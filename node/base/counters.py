@@ -225,12 +225,12 @@ class NodeCounters:
         "Calls without credentials that this node served because its auth_mode is permissive."
     )
     provider_logins: Counter[tuple[str, str]] = _labelled(
-        "Logins that this node checked, or was too busy to check, at an LDAP or HTTP provider.",
+        "Logins that this node checked, or was too busy to check, at a login provider.",
         "provider",
         "outcome",
     )
     failing_login_providers_now: int = _gauge(
-        "LDAP and HTTP login providers that did not answer this node's latest call."
+        "Login providers that did not answer this node's latest call."
     )
     damaged_frames: int = _counter(
         "Messages from other nodes that arrived damaged. Each of them ended its connection."

@@ -52,6 +52,10 @@ class IdentityProvider:
         self.id_claims = {}
         self.response = {}
         self.fault = None
+        self.secret_methods = ("client_secret_basic", "client_secret_post")  # of the client
+        self.user_info = {}  # overrides the claims at the UserInfo endpoint
+        self.status = 200  # of an answer with tokens
+        self.delay_s = 0  # between granting tokens and answering
         self.sign_outs = 0
         self.forms = []  # that the token endpoint has received
 
@@ -81,6 +85,7 @@ class IdentityProvider:
         application.router.add_get("/keys", self._keys)
         application.router.add_get("/authorize", self._authorization)
         application.router.add_get("/logout", self._sign_out)
+        application.router.add_get("/userinfo", self._user_info)
         application.router.add_post("/token", self._token)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*self.tls.node_files(1))
@@ -98,6 +103,7 @@ class IdentityProvider:
             "jwks_uri": f"{self.url}/keys",
             "authorization_endpoint": f"{self.url}/authorize?tenant=1",
             "token_endpoint": f"{self.url}/token",
+            "userinfo_endpoint": f"{self.url}/userinfo",
             "end_session_endpoint": f"{self.url}/logout",
         }
         return web.json_response(document | self.metadata)
@@ -114,12 +120,17 @@ class IdentityProvider:
         self.sign_outs += 1
         raise web.HTTPFound(request.query["post_logout_redirect_uri"])
 
+    async def _user_info(self, _request):
+        return web.json_response({"sub": f"id-{self.user}", "groups": self.groups} | self.user_info)
+
     async def _token(self, request):
         form = await request.post()
         self.forms.append(form)
         if self.fault is not None:
             return await self.fault(request)
-        if _client_of(request, form) != (CLIENT_ID, self.client_secret):
+        method = "client_secret_post" if "client_id" in form else "client_secret_basic"
+        is_known = _client_of(request, form) == (CLIENT_ID, self.client_secret)
+        if not is_known or method not in self.secret_methods:
             return web.json_response({"error": "invalid_client"}, status=401)
         if form["grant_type"] == "refresh_token":
             user, query = self._refresh_tokens.pop(form["refresh_token"], None), {}
@@ -129,7 +140,9 @@ class IdentityProvider:
                 user = None
         if user is None or self.is_disabled:
             return web.json_response({"error": "invalid_grant"}, status=400)
-        return web.json_response(self._tokens(user, query.get("nonce")) | self.response)
+        tokens = self._tokens(user, query.get("nonce")) | self.response
+        await asyncio.sleep(self.delay_s)
+        return web.json_response(tokens, status=self.status)
 
     def _tokens(self, user, nonce):
         claims = {"iss": self.url, "sub": f"id-{user}", "groups": self.groups}
@@ -141,6 +154,7 @@ class IdentityProvider:
             "access_token": self._signed(claims | {"aud": AUDIENCE} | self.access_claims),
             "id_token": self._signed(claims | own | self.id_claims),
             "refresh_token": refresh_token,
+            "expires_in": self.lifetime_s,
         }
 
     def _signed(self, claims):

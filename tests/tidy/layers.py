@@ -149,7 +149,10 @@ LIBRARIES = {
     "node.protocols.sqs": "aiohttp orjson",
     "node.messaging.mirrors.pull_stream": "grpc",
     "node.api.auth.oidc": "jwt",
-    "node.api.auth.providers.http": "aiohttp yarl",
+    **dict.fromkeys(
+        _each("node.api.auth", "issuer_requests providers.http providers.http_client"),
+        "aiohttp yarl",
+    ),
     "node.api.auth.providers.ldap": "sansldap",
     "node.api.auth.providers.ldap_connection": "sansldap",
     "node.messaging.schedules.cron": "cronsim",

@@ -39,6 +39,7 @@ from node.store.metadata.security.model import (
     StoredQuota,
     UserNote,
 )
+from node.store.metadata.security.tables import canonical_name
 from node.v1.objects_pb2 import AuditedObject
 from quorumq.v1 import security_pb2 as pb
 
@@ -206,9 +207,10 @@ class SecurityApi:
 def _lockout_rule(request: pb.GrantAccessRequest, context: RequestContext) -> tuple[()]:
     """Ensures that whoever adds a deny entry can remove it again."""
     who = context.principal
+    own_names = {canonical_name(name) for name in (who.name, *who.groups, DEFAULT_PRINCIPAL)}
     for entry in request.entries:
         is_fatal = entry.deny and entry.cluster and int(entry.action) in _MANAGING
-        if is_fatal and entry.principal in (who.name, *who.groups, DEFAULT_PRINCIPAL):
+        if is_fatal and canonical_name(entry.principal) in own_names:
             text = f"the deny entry would keep {who.name} from managing ACLs; only root may add it"
             raise denied(text)
     return ()

@@ -153,7 +153,7 @@ class Authenticator:
             tasks.start(self._oidc.refresh_keys(), name="OIDC keys")
             if options.oidc.client is not None and options.mode is not AuthMode.DISABLED:
                 self.single_sign_on = single_sign_on.SingleSignOn(
-                    options.oidc, self._oidc, self._failed_tokens, wall_ms, tasks
+                    options.oidc, self._oidc, self._failed_tokens, wall_ms, tasks, counters
                 )
 
     def _external_accounts(
@@ -178,7 +178,7 @@ class Authenticator:
         """Returns the problems of the LDAP, HTTP and OIDC providers."""
         texts = [] if self._external is None else self._external.warnings()
         if self.single_sign_on is not None:
-            texts += self.single_sign_on.client.warnings()
+            texts += self.single_sign_on.client.calls.warnings()
         return texts
 
     async def authenticate(self, credentials: Credentials | None, origin: Origin) -> Principal:

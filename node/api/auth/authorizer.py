@@ -25,6 +25,7 @@ from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.holding_queues import HOLDING_SUFFIX, held_for
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.security.model import DEFAULT_PRINCIPAL, AclRule, StoredAcl
+from node.store.metadata.security.tables import canonical_name
 from node.store.metadata.topics.model import namespace_of
 
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
@@ -188,7 +189,7 @@ class Authorizer:
         names = (principal.name, *principal.groups)
         if not principal.is_unrestricted:
             names += (DEFAULT_PRINCIPAL,)
-        return [row.rule for name in names for row in self._catalog.acls_of(name)]
+        return [row.rule for name in names for row in self._catalog.acls_matching(name)]
 
     def _is_server_named(self, resource: str) -> bool:
         """The queue need not exist, but its name must not be that of an ordinary topic or queue."""
@@ -285,7 +286,7 @@ class Authorizer:
         self._common_names = (DEFAULT_PRINCIPAL,) if self._load(DEFAULT_PRINCIPAL) else ()
 
     def _rows_of(self, name: str) -> list[StoredAcl]:
-        return self._catalog.acls_of(name)
+        return self._catalog.acls_matching(name)
 
     def _load(self, name: str) -> RuleIndex | None:
         """Fills both caches for a principal or group, and returns None if it has no entries."""
@@ -314,7 +315,9 @@ class PlannedAuthorizer(_WithoutRoutes):
         self._granted = [StoredAcl(number=0, rule=rule) for rule in granted]
 
     def _rows_of(self, name: str) -> list[StoredAcl]:
-        return super()._rows_of(name) + [row for row in self._granted if row.rule.principal == name]
+        wanted = canonical_name(name)
+        granted = [row for row in self._granted if canonical_name(row.rule.principal) == wanted]
+        return super()._rows_of(name) + granted
 
     def _reset_caches(self) -> None:
         super()._reset_caches()

@@ -7,13 +7,14 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import jwt
 
-from node.api.auth.issuer_requests import DOWNLOAD_ERRORS, discover, endpoint_in, get_document
+from node.api.auth.issuer_requests import discover, endpoint_in, get_document
 from node.api.auth.options import OidcOptions
-from node.api.auth.permissions import AuthMethod, Principal, is_provider_group
+from node.api.auth.permissions import AuthMethod, Principal, is_garbled, is_provider_group
+from node.api.auth.providers.provider import ProviderFailed
 from node.base.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
@@ -31,6 +32,21 @@ _ALGORITHMS = (
 _DISPLAY_NAME_CLAIMS = ("preferred_username", "email", "name")
 
 
+class Claims(NamedTuple):
+    """Holds the contents of a token whose signature, issuer, audience and expiry are valid."""
+
+    values: dict[str, Any]
+    key_id: str
+
+    @property
+    def display_name(self) -> str:
+        """A name that people recognize, because most issuers' subjects are random ids."""
+        for name in map(self.values.get, _DISPLAY_NAME_CLAIMS):
+            if isinstance(name, str) and name and name.isprintable():
+                return name[:255]
+        return ""
+
+
 class OidcVerifier:
     """Turns a JWT into a principal. It keeps the last keys while the issuer is unreachable."""
 
@@ -45,6 +61,10 @@ class OidcVerifier:
     def has_key(self, key_id: str) -> bool:
         return key_id in self._keys
 
+    def current_key(self, preferred_id: str) -> str:
+        """Returns the id of a key that the issuer has not withdrawn, if it has any."""
+        return preferred_id if preferred_id in self._keys else next(iter(self._keys), "")
+
     async def refresh_keys(self) -> NoReturn:
         """Fetches the keys periodically, so that a withdrawn key stops being accepted."""
         retry_s = FETCH_INTERVAL_S_MIN
@@ -55,30 +75,75 @@ class OidcVerifier:
 
     async def verify(self, token: str) -> Principal:
         """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""
-        with _refusing_invalid("JWT"):
-            return self._principal(*await self._claims(token, self._options.audience))
+        return self.principal_of(await self.claims_of(token))
 
-    async def check_id_token(self, token: str, nonce: str) -> str:
-        """Checks that an ID token answers the sign-in with this nonce, and returns the person's
-        name. Raises RequestRefused as `verify` does."""
+    async def claims_of(self, token: str) -> Claims:
+        """Verifies a token for `oidc_audience`. Raises RequestRefused as `verify` does."""
+        with _refusing_invalid("JWT"):
+            return await self._claims(token, self._options.audience)
+
+    async def claims_of_id_token(self, token: str) -> Claims:
+        """Verifies a token for `oidc_client_id`. Raises RequestRefused as `verify` does."""
         assert self._options.client is not None
         client_id = self._options.client.client_id
         with _refusing_invalid("ID token"):
-            claims, _ = await self._claims(token, client_id)
-            if claims.get("azp", client_id) != client_id:
+            claims = await self._claims(token, client_id)
+            if claims.values.get("azp", client_id) != client_id:
                 raise ValueError("it was issued to another client")
-            if claims.get("nonce") != nonce:
-                raise ValueError("it belongs to another sign-in")
-        return _display_name(claims)
+        return claims
 
-    async def _claims(self, token: str, audience: str) -> tuple[dict[str, Any], str]:
-        """Returns the verified claims, and the id of the key that has signed them."""
+    def principal_of(self, claims: Claims) -> Principal:
+        """Raises RequestRefused UNAUTHENTICATED."""
+        name = self._options.subject_claim
+        subject = claims.values.get(name)
+        with _refusing_invalid("JWT"):
+            if not isinstance(subject, str) or not 1 <= len(subject) <= 255:
+                raise ValueError(f"its claim {name} is not 1 to 255 characters")
+            subject.encode()  # JSON can carry lone surrogates, which no later step could encode.
+        return Principal(
+            f"oidc:{subject}",
+            AuthMethod.OIDC,
+            groups=self.groups_in(claims.values) or (),
+            # An expiry of 0 would mean never.
+            expires_at_ms=min(max(1, int(claims.values["exp"]) * 1000), _EXPIRES_AT_MS_MAX),
+            proof=claims.key_id,
+            display_name=claims.display_name,
+        )
+
+    def groups_in(self, claims: dict[str, Any]) -> tuple[str, ...] | None:
+        """Returns the groups, or None if the claims do not mention any.
+
+        Raises RequestRefused UNAUTHENTICATED if a group is unknown, since to omit it would lift its
+        deny entries.
+        """
+        name = self._options.groups_claim
+        listed = claims.get(name)
+        listed = [listed] if isinstance(listed, str) else listed
+        with _refusing_invalid("JWT"):
+            if _is_listed_elsewhere(name, claims):
+                raise ValueError(
+                    f"the issuer has left out its claim {name}, as Entra ID does above 200 groups;"
+                    " have it send only the groups that are assigned to the application"
+                )
+            if listed is None:
+                return None
+            if not isinstance(listed, list) or len(listed) > GROUPS_MAX:
+                raise ValueError(f"its claim {name} is no list of {GROUPS_MAX} at most")
+            if any(not isinstance(group, str) or is_garbled(group) for group in listed):
+                raise ValueError(f"its claim {name} has an entry that is not a name")
+        # No ACL entry can name the first kind, and the second is not the issuer's to give.
+        names = (group for group in listed if group.isprintable())
+        names = (one for one in names if not is_provider_group(one, self._options.other_providers))
+        return tuple(dict.fromkeys(f"group:{one}" for one in names))
+
+    async def _claims(self, token: str, audience: str) -> Claims:
         async with self._decoding:
             algorithm, claimed_id = await asyncio.to_thread(_algorithm_and_key_id, token)
         key_id = await self._key_id(claimed_id)
         key = self._keys[key_id]
         async with self._decoding:
-            return await asyncio.to_thread(self._decode, token, key, algorithm, audience), key_id
+            values = await asyncio.to_thread(self._decode, token, key, algorithm, audience)
+        return Claims(values, key_id)
 
     async def _key_id(self, claimed_id: str) -> str:
         """Returns the id of a token's signing key, and fetches the keys if it is unknown."""
@@ -111,8 +176,8 @@ class OidcVerifier:
                 return False
             self._fetched_at = loop.time()
             try:
-                self._keys = await asyncio.to_thread(download_keys, self._options)
-            except DOWNLOAD_ERRORS as error:
+                self._keys = await _download_keys(self._options)
+            except ProviderFailed as error:
                 logger.warning("cannot fetch the keys of the OIDC issuer: %s", error)
                 return False
             return True
@@ -132,27 +197,13 @@ class OidcVerifier:
             options={"require": ["exp", "iss", "aud"]},
         )
 
-    def _principal(self, claims: dict[str, Any], key_id: str) -> Principal:
-        options = self._options
-        subject = claims.get(options.subject_claim)
-        groups = claims.get(options.groups_claim, [])
-        if not isinstance(subject, str) or not 1 <= len(subject) <= 255:
-            raise ValueError(f"its claim {options.subject_claim} is not 1 to 255 characters")
-        subject.encode()  # JSON can carry lone surrogates, which no later step could encode.
-        groups = [groups] if isinstance(groups, str) else groups
-        if not isinstance(groups, list) or len(groups) > GROUPS_MAX:
-            raise ValueError(f"its claim {options.groups_claim} is no list of {GROUPS_MAX} at most")
-        names = (group for group in groups if isinstance(group, str) and group.isprintable())
-        names = (name for name in names if not is_provider_group(name, options.other_providers))
-        return Principal(
-            f"oidc:{subject}",
-            AuthMethod.OIDC,
-            groups=tuple(dict.fromkeys(f"group:{name}" for name in names)),
-            # An expiry of 0 would mean never.
-            expires_at_ms=min(max(1, int(claims["exp"]) * 1000), _EXPIRES_AT_MS_MAX),
-            proof=key_id,
-            display_name=_display_name(claims),
-        )
+
+def _is_listed_elsewhere(name: str, claims: dict[str, Any]) -> bool:
+    """Recognizes a distributed claim (OIDC Core 5.6.2), and what Entra ID sends in its place."""
+    distributed = claims.get("_claim_names") or {}
+    if not isinstance(distributed, dict) or name in distributed or f"{name}:src1" in claims:
+        return True
+    return name == "groups" and bool(claims.get("hasgroups")) and not claims.get(name)
 
 
 @contextmanager
@@ -162,14 +213,6 @@ def _refusing_invalid(kind: str) -> Iterator[None]:
     # PyJWT lets other exceptions through for claims and keys of an unexpected type.
     except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise RequestRefused("UNAUTHENTICATED", f"the {kind} is invalid: {error}") from None
-
-
-def _display_name(claims: dict[str, Any]) -> str:
-    """Returns a name that people recognize, because most issuers' subjects are random ids."""
-    for name in map(claims.get, _DISPLAY_NAME_CLAIMS):
-        if isinstance(name, str) and name and name.isprintable():
-            return name[:255]
-    return ""
 
 
 def _algorithm_and_key_id(token: str) -> tuple[str, str]:
@@ -186,14 +229,14 @@ class _ClaimsDecoder(jwt.PyJWT):
         return without_nulls(super()._decode_payload(decoded))
 
 
-def download_keys(options: OidcOptions) -> dict[str, dict[str, Any]]:
-    """Returns the signing keys by id. Raises one of DOWNLOAD_ERRORS."""
-    url = options.jwks_url or endpoint_in(discover(options), "jwks_uri")
-    match get_document(url, options):
+async def _download_keys(options: OidcOptions) -> dict[str, dict[str, Any]]:
+    """Returns the signing keys by id. Raises ProviderFailed."""
+    url = options.jwks_url or endpoint_in(await discover(options), "jwks_uri")
+    match await get_document(url, options):
         case {"keys": list(listed)}:
             keys = (without_nulls(key) for key in listed if isinstance(key, dict))
             return {str(key.get("kid", "")): key for key in keys if key.get("use", "sig") == "sig"}
-    raise ValueError("the document is not a JSON Web Key Set")
+    raise ProviderFailed("the document is not a JSON Web Key Set")
 
 
 def without_nulls(members: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
@@ -11,6 +12,7 @@ from node.store.metadata.security.model import Action as Action
 ROOT_NAME = "root"
 ALL_TOPICS = "*/*"
 ALL_SUBSCRIPTIONS = "*"  # Only a permission can name this.
+_CONTROLS_AND_SURROGATES = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class AuthMethod(StrEnum):
@@ -65,6 +67,11 @@ def is_provider_group(name: str, providers: tuple[str, ...]) -> bool:
     """Returns whether a group is named `PROVIDER:NAME`. URLs are not, as JWTs use them."""
     provider, colon, rest = name.partition(":")
     return bool(colon) and provider in providers and not rest.startswith("//")
+
+
+def is_garbled(name: str) -> bool:
+    """Returns whether a group's name was damaged on its way, so that the real one is unknown."""
+    return _CONTROLS_AND_SURROGATES.search(name) is not None
 
 
 class Channel(NamedTuple):

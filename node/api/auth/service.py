@@ -211,7 +211,8 @@ class SecurityAdmin:
     async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
         await self.access.fresh(Deadline.of(call))
         catalog = self._catalog
-        rows = catalog.acls_of(request.principal) if request.principal else catalog.acls.values()
+        principal = request.principal
+        rows = catalog.acls_matching(principal) if principal else catalog.acls.values()
         rules = {f"{row.rule.principal}\0{row.number:016x}": row.rule for row in rows}
         keys, token = page(sorted(rules), str, size=request.page_size, token=request.page_token)
         listed = [rules[key] for key in keys]

@@ -17,14 +17,16 @@ import hmac
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from urllib.parse import quote
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.api.auth.credentials import SignInCallback
 from node.api.auth.failed_logins import FailedLogins
-from node.api.auth.oidc import OidcVerifier
+from node.api.auth.oidc import Claims, OidcVerifier, without_nulls
 from node.api.auth.oidc_client import RETRY_S, OidcClient, Tokens
 from node.api.auth.options import OidcOptions
 from node.api.auth.permissions import Principal
+from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.v1 import logins_pb2 as pb
 
@@ -42,11 +44,13 @@ class SingleSignOn:
     failures: FailedLogins
     wall_ms: Callable[[], int]
     tasks: TaskGroup
+    counters: NodeCounters
 
     def __post_init__(self) -> None:
         assert self.options.client is not None
         self._client_id = self.options.client.client_id
-        self.client = OidcClient(self.options, self.options.client)
+        self.client = OidcClient(self.options, self.options.client, self.counters)
+        self.tasks.start(self.client.calls.watch_recovery(), name="recovery of the OIDC issuer")
 
     async def authorization_url(self, secret: str, redirect_uri: str) -> str:
         parameters = {
@@ -65,25 +69,76 @@ class SingleSignOn:
                 raise _rejected("this sign-in was not started in this browser tab")
             code_verifier = _derived(secret, "verifier")
             tokens = await self.client.redeem(callback.code, code_verifier, callback.redirect_uri)
-            nonce = _derived(secret, "nonce")
-            display_name = await self.verifier.check_id_token(tokens.id_token, nonce)
-            principal = await self.principal_of(tokens)
-        principal = replace(principal, display_name=display_name or principal.display_name)
-        sign_out_url = self.client.end_session_url(tokens.id_token, callback.redirect_uri)
-        return ProviderSession(self, principal, tokens.refresh_token, sign_out_url)
+            identity = await self.verifier.claims_of_id_token(tokens.id_token)
+            if identity.values.get("nonce") != _derived(secret, "nonce"):
+                raise _rejected("the ID token is invalid: it belongs to another sign-in")
+            access = await self._access_claims(tokens)
+            principal = self.verifier.principal_of(access or identity)
+            groups = self._groups_in(access, identity) or ()
+        name = identity.display_name or principal.display_name
+        principal = replace(principal, groups=groups, display_name=name)
+        sign_out_url = self.client.end_session_url(callback.redirect_uri)
+        if sign_out_url:
+            sign_out_url += f"&id_token_hint={quote(tokens.id_token)}"
+        subject = str(identity.values.get("sub", ""))
+        return ProviderSession(self, principal, subject, tokens.refresh_token, sign_out_url)
 
-    async def principal_of(self, tokens: Tokens) -> Principal:
-        """Verifies a token for `oidc_audience`, as if a client had presented it.
+    async def renewed(self, previous: Principal, subject: str, tokens: Tokens) -> Principal:
+        """Returns the principal after a renewal. `subject` is that of the sign-in's ID token.
+
+        The issuer need not send an ID token again, nor repeat the groups in it (OIDC Core 12.2).
+        Its UserInfo endpoint then tells the groups.
+        """
+        identity = None
+        if tokens.id_token:
+            identity = await self.verifier.claims_of_id_token(tokens.id_token)
+        access = await self._access_claims(tokens)
+        claims = access or identity
+        if claims is None:
+            expires_at_ms = self.wall_ms() + tokens.lifetime_s * 1000
+            key_id = self.verifier.current_key(previous.proof)
+            principal = replace(previous, expires_at_ms=expires_at_ms, proof=key_id)
+        else:
+            principal = self.verifier.principal_of(claims)
+        if principal.name != previous.name:
+            raise _rejected("the renewed token belongs to another principal")
+        groups = self._groups_in(access, identity)
+        if groups is None and (previous.groups or claims is None):
+            user_info = await self.client.user_info(tokens.access_token)
+            if user_info is not None:
+                groups = self._groups_in_user_info(user_info, subject)
+            elif claims is None:  # This issuer tells the groups only at a sign-in.
+                groups = previous.groups
+        if groups is None and previous.groups:
+            raise _rejected("the identity provider no longer names the account's groups")
+        return replace(principal, groups=groups or (), display_name=previous.display_name)
+
+    async def _access_claims(self, tokens: Tokens) -> Claims | None:
+        """Verifies the access token, as if a client had presented it.
 
         Some issuers have opaque access tokens. An ID token is issued for the client, so it serves
-        instead if the client id is the audience.
+        instead if the client id is the audience. This then returns None.
         """
         try:
-            return await self.verifier.verify(tokens.access_token)
+            return await self.verifier.claims_of(tokens.access_token)
         except RequestRefused:
-            if self.options.audience != self._client_id or not tokens.id_token:
+            if self.options.audience != self._client_id:
                 raise
-        return await self.verifier.verify(tokens.id_token)
+        return None
+
+    def _groups_in(self, *tokens: Claims | None) -> tuple[str, ...] | None:
+        """Returns the groups of the first token that mentions any."""
+        for claims in filter(None, tokens):
+            if (groups := self.verifier.groups_in(claims.values)) is not None:
+                return groups
+        return None
+
+    def _groups_in_user_info(
+        self, user_info: dict[str, object], subject: str
+    ) -> tuple[str, ...] | None:
+        if user_info.get("sub") != subject:
+            raise _rejected("the identity provider describes another account")
+        return self.verifier.groups_in(without_nulls(user_info))
 
 
 class ProviderSession:
@@ -94,11 +149,17 @@ class ProviderSession:
     """
 
     def __init__(
-        self, sign_on: SingleSignOn, principal: Principal, refresh_token: str, sign_out_url: str
+        self,
+        sign_on: SingleSignOn,
+        principal: Principal,
+        subject: str,
+        refresh_token: str,
+        sign_out_url: str,
     ) -> None:
         self.principal = principal
         self.sign_out_url = sign_out_url
         self._sign_on = sign_on
+        self._subject = subject
         self._refresh_token = refresh_token
         self._is_refused = False
         self._renewing_since: float | None = None
@@ -127,10 +188,7 @@ class ProviderSession:
         try:
             tokens = await self._sign_on.client.refresh(self._refresh_token)
             self._refresh_token = tokens.refresh_token or self._refresh_token
-            renewed = await self._sign_on.principal_of(tokens)
-            if renewed.name != self.principal.name:
-                raise _rejected("the renewed token belongs to another principal")
-            self.principal = replace(renewed, display_name=self.principal.display_name)
+            self.principal = await self._sign_on.renewed(self.principal, self._subject, tokens)
             self._renew_at = self._next_renewal()
         except RequestRefused as refused:
             self._is_refused = refused.reason == "UNAUTHENTICATED"

@@ -26,6 +26,7 @@ from node.messaging.schedules.directory import ScheduleDirectory
 from node.messaging.schedules.service import schedule_key
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.security.model import ACLS_PER_PRINCIPAL_MAX, DEFAULT_PRINCIPAL, AclRule
+from node.store.metadata.security.tables import canonical_name
 from node.v1 import provisioning_pb2 as pb
 from quorumq.v1.security_pb2 import AclEntry
 
@@ -106,7 +107,8 @@ def _own_entries(entries: Sequence[AclEntry], context: RequestContext) -> list[A
     if context.authorizer is None:
         return []
     names = context.principal.name, *context.principal.groups, DEFAULT_PRINCIPAL
-    return [entry for entry in entries if entry.principal in names]
+    own_names = set(map(canonical_name, names))
+    return [entry for entry in entries if canonical_name(entry.principal) in own_names]
 
 
 async def _rules(entries: Sequence[AclEntry]) -> list[AclRule]:

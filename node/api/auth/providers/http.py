@@ -2,32 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from urllib.parse import urlencode
 
 import aiohttp
 from yarl import URL
 
 from node.api.auth.credentials import Password
-from node.api.auth.issuer_requests import basic_authorization
 from node.api.auth.options import HttpLoginOptions
-from node.api.auth.permissions import AuthMethod, Principal
+from node.api.auth.permissions import AuthMethod, Principal, is_garbled
+from node.api.auth.providers import http_client
 from node.api.auth.providers.provider import (
     LoginDenied,
     ProviderFailed,
     Trace,
-    cause_of,
     current_secret,
     principal_of,
+    tls_context,
 )
 
 ANSWER_BYTES_MAX = 64 << 10
 _ANSWER = re.compile(r"(allow|deny)(?:\s+(.*))?", re.ASCII | re.IGNORECASE | re.DOTALL)
-_GATEWAY_ERRORS = (502, 503, 504)
 
 
 class HttpProvider:
@@ -40,7 +36,7 @@ class HttpProvider:
         self._options = options
         self._timeout_s = timeout_s
         self._url = URL(options.user_path)
-        self._tls = ssl.create_default_context(cafile=options.ca_file)
+        self._tls = tls_context(options.ca_file)
 
     async def log_in(self, credentials: Password, trace: Trace) -> Principal:
         fields = {"username": credentials.user, "password": credentials.password}
@@ -50,9 +46,9 @@ class HttpProvider:
         trace(f"sending {', '.join(fields)} by {method} to {self._url.with_query(None)}")
         async with self._request(method, urlencode(fields)) as response:
             if response.status not in (200, 201):
-                raise ProviderFailed(f"the answer has the status {response.status}")
-            body = await _read(response)
-        answer = _ANSWER.fullmatch(body.decode(errors="replace").strip())
+                raise http_client.unexpected_status(response)
+            body = await http_client.read_body(response, ANSWER_BYTES_MAX)
+        answer = _ANSWER.fullmatch(body.strip().decode(errors="surrogateescape"))
         if answer is None:
             raise ProviderFailed("the answer is neither `allow` nor `deny`")
         rest = answer[2] or ""
@@ -60,54 +56,34 @@ class HttpProvider:
             reason = rest.replace(credentials.password, "***")[:200]
             raise LoginDenied(f"the service answered `deny`{f': {reason!r}' if reason else ''}")
         trace("the service answered `allow`")
-        return principal_of(self.method, credentials.user, rest.split())
+        tags = rest.lower().split()
+        # A tag in another encoding would not match the deny entries that name it.
+        if any(map(is_garbled, tags)):
+            raise ProviderFailed("a tag in the answer is not UTF-8 text")
+        return principal_of(self.method, credentials.user, tags)
 
     async def probe(self) -> None:
         async with self._request("OPTIONS", "") as response:
-            if response.status in _GATEWAY_ERRORS:
-                raise ProviderFailed(f"the answer has the status {response.status}")
+            if response.status in http_client.GATEWAY_ERRORS:
+                raise http_client.unexpected_status(response)
 
-    @asynccontextmanager
-    async def _request(self, method: str, form: str) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Uses a new connection, so that no login meets one that the service has just closed."""
+    def _request(
+        self, method: str, form: str
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         url = self._url
-        body = None
-        headers = {"Accept-Encoding": "identity", **self._authorization()}
-        if method == "POST":
-            body = form.encode()
-            headers["Content-Type"] = "application/x-www-form-urlencoded"
-        elif form:
+        if form and method != "POST":
             url = URL(f"{url}{'&' if url.query_string else '?'}{form}", encoded=True)
-        try:
-            async with (
-                asyncio.timeout(self._timeout_s),
-                aiohttp.ClientSession(auto_decompress=False) as session,
-                # A redirect could send the password to another host, or without TLS.
-                session.request(
-                    method, url, data=body, headers=headers, ssl=self._tls, allow_redirects=False
-                ) as response,
-            ):
-                yield response
-        except aiohttp.ClientConnectorCertificateError as error:
-            raise ProviderFailed(cause_of(error.certificate_error)) from None
-        except aiohttp.ClientConnectorError as error:
-            raise ProviderFailed(cause_of(error.os_error)) from None
-        except aiohttp.ServerDisconnectedError:
-            raise ProviderFailed("the service closed the connection") from None
-        except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
-            raise ProviderFailed(cause_of(error)) from None
+        return http_client.request(
+            method,
+            url,
+            headers=self._authorization(),
+            form=form if method == "POST" else None,
+            tls=self._tls,
+            timeout_s=self._timeout_s,
+        )
 
     def _authorization(self) -> dict[str, str]:
         if self._options.credentials_file is None:
             return {}
         secret = current_secret("auth_http_credentials_file", self._options.credentials_file)
-        return {"Authorization": basic_authorization(secret)}
-
-
-async def _read(response: aiohttp.ClientResponse) -> bytes:
-    body = b""
-    while chunk := await response.content.read(ANSWER_BYTES_MAX):
-        body += chunk
-        if len(body) > ANSWER_BYTES_MAX:
-            raise ProviderFailed(f"the answer has more than {ANSWER_BYTES_MAX} bytes")
-    return body
+        return {"Authorization": http_client.basic_authorization(secret)}

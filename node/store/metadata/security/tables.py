@@ -20,6 +20,15 @@ from node.store.metadata.topics.tables import TopicTables
 
 Row = TypeVar("Row")
 
+_HTTP_TAG_PREFIX = "group:http:"
+
+
+def canonical_name(principal: str) -> str:
+    """Returns the name under which ACL entries are matched. The tags of an HTTP login service
+    ignore case. A URL is no tag, but the group of a JWT."""
+    is_tag = principal.startswith(_HTTP_TAG_PREFIX) and not principal.startswith("group:http://")
+    return principal.lower() if is_tag else principal
+
 
 class SecurityTables(TopicTables):
     """Adds the security tables to the catalog. Only `put` and `drop` may change the indexes."""
@@ -45,6 +54,7 @@ class SecurityTables(TopicTables):
         )
         self._tokens_by_user = tokens.grouped(lambda row: row.user)
         self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
+        self._acls_by_canonical_name = acls.grouped(lambda row: canonical_name(row.rule.principal))
         self._acls_by_effect = acls.grouped(lambda row: row.rule.is_deny)
         self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
         for table in (users, tokens, acls):
@@ -62,6 +72,10 @@ class SecurityTables(TopicTables):
 
     def acls_of(self, principal: str) -> list[StoredAcl]:
         return _by_number(self._acls_by_principal.get(principal, {}))
+
+    def acls_matching(self, principal: str) -> list[StoredAcl]:
+        """Works like `acls_of`, but includes the other spellings of a tag."""
+        return _by_number(self._acls_by_canonical_name.get(canonical_name(principal), {}))
 
     @property
     def has_denies(self) -> bool:

@@ -1,6 +1,7 @@
 """Checks that the verifier follows the issuer's key set, and survives its outages."""
 
 import json
+import random
 import time
 
 import jwt
@@ -119,3 +120,53 @@ async def test_a_jwt_cannot_claim_the_groups_of_a_configured_provider(tmp_path):
         )
         principal = await oidc.OidcVerifier(options).verify(token("old", groups=claimed))
         assert principal.groups == tuple(f"group:{name}" for name in groups)
+
+
+FLAWS = {
+    "iss": [None, "", "other", "issue", "ISSUER", ["issuer"], 1, True],
+    "aud": [None, "", "other", "broke", [], ["other"], {"broker": 1}, 1, True],
+    "sub": [None, "", "x" * 256, "\ud800", 7, ["app"], True],
+    "exp": [None, 0, 1, -1, "soon", [], True, float("nan"), float("inf")],
+    "nbf": [2**40, "soon", []],
+    "groups": [
+        *(7, True, False, {}, {"contractors": True}, [str(n) for n in range(201)]),
+        *(["staff", one] for one in (7, None, ["x"], {"name": "x"}, "x\n", "x\0", "\udc80")),
+    ],
+    "_claim_names": [{"groups": "src1"}, "groups", ["groups"]],
+    "groups:src1": [{"endpoint": "https://graph.invalid"}],
+}
+HARMLESS = {
+    "groups": [None, [], "staff", ["staff", "contractors"], ["no\xa0entry can name this"]],
+    "aud": ["broker", ["other", "broker"]],
+    "_claim_names": [None, {}, {"address": "src1"}],
+    "hasgroups": [None, False],
+}
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+async def test_only_a_flawless_token_logs_in_and_it_has_all_its_groups(tmp_path, seed):
+    publish(path := tmp_path / "keys.json", "old")
+    verifier = verifier_of(path)
+    rng = random.Random(seed)
+    flaws = [{name: value} for name, values in FLAWS.items() for value in values]
+    flaws += [{"hasgroups": said, "groups": none} for said in (True, "true") for none in (None, [])]
+    for flaw in flaws:
+        claims = {name: rng.choice(values) for name, values in HARMLESS.items()}
+        good = token("old", **claims)
+        listed = [claims["groups"]] if claims["groups"] == "staff" else claims["groups"] or []
+        expected = tuple(f"group:{name}" for name in listed if name.isprintable())
+        assert (await verifier.verify(good)).groups == expected
+        at = rng.randrange(len(good) - 1)  # The last character has unused bits.
+        damaged = good[:at] + rng.choice("AZ._".replace(good[at], "")) + good[at + 1 :]
+        for bad in (token("old", **claims | flaw), damaged, good[:at]):
+            with pytest.raises(RequestRefused):
+                await verifier.verify(bad)
+
+
+async def test_too_many_groups_do_not_matter_if_another_claim_is_used(tmp_path):
+    publish(path := tmp_path / "keys.json", "old")
+    options = OidcOptions(
+        issuer="issuer", audience="broker", jwks_url=path.as_uri(), groups_claim="roles"
+    )
+    signed = token("old", roles=["ops"], hasgroups=True, _claim_names={"groups": "src1"})
+    assert (await oidc.OidcVerifier(options).verify(signed)).groups == ("group:ops",)

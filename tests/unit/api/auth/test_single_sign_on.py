@@ -1,6 +1,7 @@
 """Checks sign-ins and renewals against a provider that misbehaves."""
 
 import asyncio
+import random
 import time
 from dataclasses import replace
 from types import SimpleNamespace
@@ -10,12 +11,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from yarl import URL
 
 from cluster.tasks import TaskGroup
-from node.api.auth import issuer_requests, oidc_client, single_sign_on
+from node.api.auth import oidc_client, single_sign_on
 from node.api.auth.credentials import SignInCallback
 from node.api.auth.failed_logins import FailedLogins
 from node.api.auth.logins import LoginStore, RenewalFailed
 from node.api.auth.oidc import OidcVerifier
 from node.api.auth.options import OidcClientOptions, OidcOptions
+from node.api.auth.providers import calls
+from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
 from node.base.tls.directory import TlsDirectory
 from tests.integration.identity_provider import (
@@ -54,6 +57,7 @@ class Node:
             FailedLogins(),
             lambda: int(time.time() * 1000),
             self.tasks,
+            NodeCounters(),
         )
 
     async def sign_in(self):
@@ -123,6 +127,100 @@ async def test_the_secret_is_sent_as_the_provider_asks_and_is_read_again(node, p
         await node.sign_in()
 
 
+@pytest.mark.parametrize(("method", "refusals"), [("basic", 0), ("post", 1)])
+async def test_the_secret_is_sent_as_the_client_is_registered(node, provider, method, refusals):
+    supported = ["client_secret_post", "client_secret_basic"]
+    provider.metadata = {"token_endpoint_auth_methods_supported": supported}
+    provider.secret_methods = (f"client_secret_{method}",)
+    await node.sign_in()
+    await node.sign_in()
+    assert len(provider.forms) == 2 + refusals
+
+
+async def test_the_id_token_has_the_groups_that_the_access_token_lacks(node, provider):
+    provider.access_claims = {"groups": None}
+    assert (await node.logins.find(await node.sign_in())).groups == ("group:staff",)
+
+
+async def test_the_id_token_does_not_hide_that_the_groups_are_unknown(node, provider):
+    node.configure(audience=CLIENT_ID)
+    provider.access_claims = {"aud": CLIENT_ID, "groups": None, "hasgroups": True}
+    provider.id_claims = {"groups": None}
+    with pytest.raises(RequestRefused, match=r"UNAUTHENTICATED.*left out"):
+        await node.sign_in()
+
+
+@pytest.mark.parametrize(
+    ("changes", "outcome"),
+    [
+        ({}, ("group:new",)),
+        ({"metadata": {"userinfo_endpoint": None}}, ("group:staff",)),
+        ({"user_info": {"groups": []}}, ()),
+        ({"user_info": {"groups": None}}, "has ended"),
+        ({"user_info": {"hasgroups": True, "groups": None}}, "has ended"),
+        ({"user_info": {"sub": "id-eve"}}, "has ended"),
+    ],
+)
+async def test_a_renewal_without_an_id_token_asks_for_the_groups(
+    node, provider, renewal_is_due, changes, outcome
+):
+    node.configure(audience=CLIENT_ID)
+    vars(provider).update(changes)
+    secret = await node.sign_in()
+    renewal_is_due()
+    provider.response = {"access_token": "opaque", "id_token": None, "expires_in": 5_000}
+    provider.groups = ["new"]
+    if isinstance(outcome, str):
+        with pytest.raises(RequestRefused, match=outcome):
+            await node.logins.find(secret)
+        return
+    principal = await node.logins.find(secret)
+    assert (principal.name, principal.groups) == ("oidc:id-ada", outcome)
+    assert principal.expires_at_ms > (time.time() + 4_000) * 1000
+
+
+async def test_a_renewed_token_without_groups_lifts_no_deny_entry(node, provider, renewal_is_due):
+    secret = await node.sign_in()
+    renewal_is_due()
+    provider.access_claims = provider.id_claims = {"groups": None}
+    assert (await node.logins.find(secret)).groups == ("group:staff",)
+    assert len(provider.forms) == 2
+
+
+async def test_a_wrong_secret_of_the_node_ends_no_login(node, provider, renewal_is_due):
+    secret = await node.sign_in()
+    provider.client_secret = "rotated"
+    assert (await node.logins.find(secret)).name == "oidc:id-ada"
+    assert "invalid_client" in node.sign_on.client.calls.warnings()[0]
+
+
+@pytest.mark.longer
+async def test_a_slow_answer_does_not_lose_the_new_refresh_token(node, provider, renewal_is_due):
+    secret = await node.sign_in()
+    renewal_is_due()
+    provider.delay_s = 3.5
+    provider.groups = ["new"]
+    assert (await node.logins.find(secret)).groups == ("group:new",)
+
+
+@pytest.mark.parametrize("seed", [1])
+async def test_only_an_answer_that_grants_valid_tokens_signs_in(node, provider, seed, monkeypatch):
+    monkeypatch.setattr(calls, "_PAUSE_AFTER_FAILURE_S", 0)
+    rng = random.Random(seed)
+    junk = (None, "", 0, 7, True, [], {}, "a.b.c", ["x"])
+    flaws = [{"status": status} for status in (201, 202, 302, 400, 401, 403, 404, 429, 500, 503)]
+    flaws += [{"error": error} for error in ("invalid_grant", "unheard_of", 7, {"code": 1})]
+    flaws += [{name: value} for name in ("access_token", "id_token") for value in junk]
+    for flaw in rng.sample(flaws, len(flaws)):
+        provider.response = flaw | rng.choice([{}, {}, *flaws])
+        provider.status = provider.response.pop("status", 200)
+        with pytest.raises(RequestRefused):
+            await node.sign_in()
+    provider.reset()
+    provider.response = {"expires_in": rng.choice(junk), "scope": rng.choice(junk)}
+    assert (await node.logins.find(await node.sign_in())).groups == ("group:staff",)
+
+
 async def test_a_public_client_needs_no_secret(node, provider):
     provider.client_secret = None
     node.configure(client=replace(node.client, secret_file=None))
@@ -144,7 +242,7 @@ async def test_a_wrong_certificate_is_refused(node, provider, tmp_path, caplog):
     node.configure(ca_file=other.ca_file)
     with pytest.raises(RequestRefused, match="THROTTLED"):
         await node.sign_in()
-    assert "CERTIFICATE_VERIFY_FAILED" in caplog.text
+    assert "the certificate is not trusted" in caplog.text
 
     caplog.clear()
     node.configure()
@@ -187,20 +285,19 @@ async def test_garbage_from_the_provider_is_a_temporary_failure(node, provider):
         node.configure()
         with pytest.raises(RequestRefused, match=r"THROTTLED.*no usable answer"):
             await node.sign_in()
-        assert "no usable answer" in node.sign_on.client.warnings()[0]
+        assert "the OIDC issuer cannot check" in node.sign_on.client.calls.warnings()[0]
     provider.fault = None
     await node.sign_in()
-    assert node.sign_on.client.warnings() == []
+    assert node.sign_on.client.calls.warnings() == []
 
 
-async def test_a_response_that_never_ends_frees_its_thread(node, provider, monkeypatch, caplog):
+async def test_a_response_that_never_ends_is_given_up(node, provider, monkeypatch, caplog):
     await node.sign_in()
     provider.fault = dripping
-    monkeypatch.setattr(issuer_requests, "_RESPONSE_S_MAX", 0.1)
-    monkeypatch.setattr(oidc_client, "_REQUEST_S_MAX", 600)
+    monkeypatch.setattr(oidc_client, "SIGN_IN_TIMEOUT_S", 0.1)
     with pytest.raises(RequestRefused, match="THROTTLED"):
         await node.sign_in()
-    assert "the response takes too long" in caplog.text
+    assert "no answer in time" in caplog.text
 
 
 async def test_concurrent_requests_share_a_renewal(node, provider, renewal_is_due):
@@ -231,7 +328,7 @@ async def test_a_login_lasts_as_long_as_its_token_while_the_provider_hangs(
     secret = await node.sign_in()
     provider.fault = hanging
     monkeypatch.setattr(single_sign_on, "_PATIENCE_S", 0)
-    monkeypatch.setattr(oidc_client, "_REQUEST_S_MAX", 0.2)
+    monkeypatch.setattr(oidc_client, "RENEWAL_TIMEOUT_S", 0.2)
     assert (await node.logins.find(secret)).name == "oidc:id-ada"
     node.has_expired = True
     for _ in range(3):
