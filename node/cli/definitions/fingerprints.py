@@ -46,6 +46,8 @@ class Fingerprints:
     file: str = ""  # The digest of the file and its passwords, if `items` describes all of it.
     # The digests of the items that have differed on the node since it ran an earlier release.
     inherited: list[str] = field(default_factory=list)
+    # The digests of the users that a start has disabled, because they had left the file.
+    departed: list[str] = field(default_factory=list)
 
     @classmethod
     def parse(cls, text: str) -> Fingerprints:
@@ -105,9 +107,16 @@ class Fingerprints:
         keys = set(self.inherited)
         return {item for item in items if self._key(item) in keys}
 
+    def with_departed(self, users: Collection[Item]) -> Fingerprints:
+        return replace(self, departed=sorted(map(self._key, users)))
+
+    def has_departed(self, user: Item) -> bool:
+        return self._key(user) in self.departed
+
     def attempted(self, earlier: Fingerprints) -> Fingerprints:
         """Returns the fingerprints by which every item of both versions counts as changed."""
-        return Fingerprints(self.salt, {key: {} for key in earlier.items | self.items})
+        items: dict[str, dict[str, str]] = {key: {} for key in earlier.items | self.items}
+        return Fingerprints(self.salt, items, departed=earlier.departed)
 
     def _key(self, item: Item) -> str:
         return self._digest(repr(tuple(item)))

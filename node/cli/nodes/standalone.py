@@ -82,7 +82,10 @@ class StandaloneSetup:
         if self._user is not None:
             await self._set_up_user(self._user, node, client)
         if self._definitions is not None:
-            await self._definitions.apply(node, client, is_first_start=is_first_start)
+            default_user = self._user.name if self._user else ""
+            await self._definitions.apply(
+                node, client, is_first_start=is_first_start, default_user=default_user
+            )
         else:
             standalone.record_no_definitions(node.folder)
         if is_first_start:

@@ -4,6 +4,9 @@ Suppose that the file lists the user `ada`, an operator disables her, and a queu
 the file. Applying the whole file would enable her again. The node therefore keeps the fingerprints
 of what it has applied, and a start handles only the settings that have changed since.
 
+A user that leaves the file is disabled. The fingerprints record that, so that its return enables it
+again, but does not enable a user that an operator had disabled.
+
 The first start fails if anything cannot be applied. Later starts leave that out and warn, because
 the remedy usually needs a running node.
 """
@@ -15,6 +18,7 @@ import logging
 import shlex
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,12 +26,14 @@ from typing import TYPE_CHECKING, Any
 from node.base.startup import using_folder
 from node.cli.definitions import sections as s
 from node.cli.definitions.display import changed_settings, label
+from node.cli.definitions.file import Definitions
 from node.cli.definitions.fingerprints import Fingerprints
 from node.cli.definitions.source import DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures
 from node.protocols.amqp.vhosts import vhost_of
 from node.protocols.definitions.planner import Change, Item, Planner, Selection, everything
+from node.protocols.definitions.users import list_users
 from node.protocols.rabbitmq_import.applying import permission_item
 from node.protocols.rabbitmq_import.definitions import FILE_BYTES_MAX
 from node.protocols.rabbitmq_import.plan import ImportPlan
@@ -71,7 +77,10 @@ class StartDefinitions:
                 raise
             logger.warning("no definitions are applied: %s", failure.message)
 
-    async def apply(self, node: SetUpParts, client: Client, *, is_first_start: bool) -> None:
+    async def apply(
+        self, node: SetUpParts, client: Client, *, is_first_start: bool, default_user: str = ""
+    ) -> None:
+        """`default_user` is also named by a variable, and stays enabled if it leaves the file."""
         if self._source is None:
             warning = f"{self._name} is invalid and was not applied; the node's log says why"
             node.warnings.register(lambda: [warning])
@@ -83,13 +92,13 @@ class StartDefinitions:
             self._name, self._diff_command, self._source, node, client, applied, wanted
         )
         if is_first_start:
-            await update.apply_all()
+            await update.apply_all(default_user)
         elif stored is None:
             await update.adopt()
         elif wanted.file == applied.file and not applied.inherited:
             update.skip()
         else:
-            await update.apply_changes()
+            await update.apply_changes(default_user)
 
 
 class _Update:
@@ -114,25 +123,30 @@ class _Update:
         self._wanted = wanted
         # The definitions that `cluster health` reports, or None if they could not be compared.
         self._unapplied: set[Item] | None = set()
+        self._departed: set[Item] = set()  # See Fingerprints.departed.
+        # The rights that returning users still have. The file may now grant them fewer.
+        self._former_rights: set[Item] = set()
 
     def _has_changed(self, item: Item, setting: str = "") -> bool:
-        return self._wanted.differs(self._applied, item, setting)
+        return item in self._former_rights or self._wanted.differs(self._applied, item, setting)
 
     def skip(self) -> None:
         logger.info("the definitions in %s have not changed, and are not applied", self._name)
         self._store_or_warn(self._wanted)  # Another release may compute other fingerprints.
 
-    async def apply_all(self) -> None:
+    async def apply_all(self, default_user: str) -> None:
         """Completes the first start, which may have been interrupted, even with another file."""
         is_repeated = bool(self._applied.items)
         with using_folder(self._node.folder.path):
             self._store(self._wanted.attempted(self._applied))
         try:
+            await self._disable_departed_users(default_user)
             trial = await self._compare(self._has_changed)
             self._log_all(trial.notes)
             trial.raise_problems("nothing was changed")
             outcome = await self._source.apply(self._client, trial)
             outcome.raise_problems("a part was applied")
+            await self._enable_returned_users()
         except failures.CommandFailed as failure:
             advice = _EMPTY_VOLUME_ADVICE if is_repeated else ""
             text = f"{self._name}: {failure.message}{advice}"
@@ -163,10 +177,12 @@ class _Update:
         self._store_or_warn(self._wanted)
         self._report()
 
-    async def apply_changes(self) -> None:
+    async def apply_changes(self, default_user: str) -> None:
         try:
+            await self._disable_departed_users(default_user)
             await self._make_possible_changes()
             await self._replace_imported_passwords()
+            await self._enable_returned_users()
             await self._log_what_stays()
             pending = await self._record_progress()
             trial = await self._compare(everything)
@@ -179,6 +195,56 @@ class _Update:
             logger.warning("cannot apply %s; the next start tries again: %s", self._name, error)
             self._unapplied = None
         self._report()
+
+    async def _disable_departed_users(self, default_user: str) -> None:
+        leaving: list[Item] = []
+        for user in await list_users(self._client.security):
+            item = Item("user", "", user.name)
+            has_left = self._applied.has(item) and not self._wanted.has(item)
+            if user.is_disabled and self._applied.has_departed(item):
+                self._departed.add(item)
+            elif has_left and not user.is_disabled and user.name != default_user:
+                leaving.append(item)
+        # After a crash, a disabled user that is not recorded would count as an operator's doing.
+        self._record_departed(self._departed.union(leaving))
+        for item in leaving:
+            await self._client.security.alter_user(item.name, disabled=True)
+            logger.warning("disabled %s, which is no longer in %s", label(item), self._name)
+        await self._find_former_rights()
+
+    async def _find_former_rights(self) -> None:
+        names = {item.name for item in self._departed if self._wanted.has(item)}
+        if not names:
+            return
+        state = ClusterState(())
+        await state.load(self._client, with_access=True)
+        for item, entry in state.sections[s.ACLS].items():
+            if entry.principal in names and not entry.deny:
+                self._former_rights |= {item, permission_item(entry)}
+
+    async def _enable_returned_users(self) -> None:
+        """A user whose new password or rights were refused stays disabled until a later start."""
+        returned = {item for item in self._departed if self._wanted.has(item)}
+        if not returned:
+            return
+        pending = _differing(await self._compare(self._has_changed))
+        if not pending.isdisjoint(self._former_rights):
+            return
+        content = self._source.content
+        stated = content.sections[s.USERS] if isinstance(content, Definitions) else {}
+        returned -= pending
+        for item in sorted(returned):
+            if not (item in stated and stated[item].is_disabled):
+                await self._client.security.alter_user(item.name, disabled=False)
+                logger.info("enabled %s, which is in %s again", label(item), self._name)
+        self._record_departed(self._departed - returned)
+
+    def _record_departed(self, users: set[Item]) -> None:
+        self._departed = users
+        self._wanted = self._wanted.with_departed(users)
+        if self._wanted.departed != self._applied.departed:
+            # The node no longer matches the earlier file, so a start with that must not skip it.
+            self._store_or_warn(replace(self._applied.with_departed(users), file=""))
 
     async def _make_possible_changes(self) -> None:
         """Leaves out what is refused, and then checks the rest again, which may depend on it."""
@@ -206,7 +272,8 @@ class _Update:
         plan = self._source.content
         for user in plan.users if isinstance(plan, ImportPlan) else ():
             item = Item(*user.item)
-            if user.password_hash and self._applied.has(item) and self._has_changed(item):
+            is_from_file = self._applied.has(item) or item in self._departed
+            if user.password_hash and is_from_file and self._has_changed(item):
                 await self._client.security.alter_user(item.name, password_hash=user.password_hash)
                 logger.info("updated %s (password: (new))", label(item))
 
@@ -219,6 +286,8 @@ class _Update:
         for section, values in state.sections.items():
             texts = access if section in (s.USERS, s.ACLS) else others
             for item, value in sorted(values.items()):
+                if item in self._departed:
+                    continue
                 names = item, _imported_item(item, value)
                 if any(map(self._applied.has, names)) and not any(map(self._wanted.has, names)):
                     texts.append(
@@ -231,6 +300,9 @@ class _Update:
         """Returns the changed definitions that the node still lacks. The next start tries those."""
         trial = await self._compare(self._has_changed)
         pending = set(filter(self._has_changed, _differing(trial)))
+        if returned := set(filter(self._wanted.has, self._departed)):
+            users = await list_users(self._client.security)
+            pending |= returned & {Item("user", "", one.name) for one in users if one.is_disabled}
         self._store_or_warn(self._wanted.except_for(pending, self._applied))
         return pending
 

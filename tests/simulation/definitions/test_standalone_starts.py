@@ -23,6 +23,7 @@ from node.cli.nodes import start_definitions
 from node.server.set_up import SetUpParts
 from node.store.storage.data_key import DataKey
 from node.v1.provisioning_pb2 import ComparePasswordRequest
+from quorumq.security import Security
 from tests.simulation.api.secured import caller
 from tests.simulation.definitions.harness import PASSWORD, as_root
 from tests.simulation.harness import ROOT_TOKEN
@@ -35,6 +36,7 @@ topics: [{name: orders, partitions: 3, retention_ms: 7d}]
 users: [{name: billing, password: {env: BILLING_PASSWORD}}]
 acls: [{principal: billing, actions: [produce, consume], topic: default/*}]
 """
+NO_USERS = "topics: [{name: orders, partitions: 3, retention_ms: 7d}]"
 WITH_QUEUE = FILE + "queues: [{name: jobs}]"
 
 
@@ -50,14 +52,14 @@ class Volume(logging.Handler):
     def emit(self, record):
         self.log += f"{record.levelname} {record.getMessage()}\n"
 
-    async def start(self, text, *, is_first=False):
+    async def start(self, text, *, is_first=False, **options):
         """Returns the log. The start's health warnings are in `self.warnings`."""
         self.log = ""
         self.warnings = NodeWarnings()
         catalog = self._root.cluster.nodes[1].broker.catalog
         parts = SetUpParts(None, catalog, self.folder, self.warnings, self._tasks)
         given = start_definitions.StartDefinitions("file", text.encode(), is_first_start=is_first)
-        await given.apply(parts, self._root.client, is_first_start=is_first)
+        await given.apply(parts, self._root.client, is_first_start=is_first, **options)
         return self.log
 
 
@@ -90,6 +92,10 @@ async def change_by_hand(root):
 async def has_password(root, password):
     request = ComparePasswordRequest(name="billing", password=password)
     return (await root.client.security._call(COMPARE_PASSWORD, request)).matches
+
+
+async def disabled_users(root):
+    return [user.name for user in await root.client.security.list_users() if user.disabled]
 
 
 @as_root
@@ -218,16 +224,96 @@ async def test_the_log_names_what_has_left_the_file_and_stays(root):
     async with new_volume(root) as volume:
         await volume.start(WITH_QUEUE, is_first=True)
         await root.apply("users: [{name: ada}]")
-        before = await root.export()
-        log = await volume.start("topics: [{name: orders, partitions: 3, retention_ms: 7d}]")
-        assert await root.export() == before
+        log = await volume.start(NO_USERS)
+        assert "WARNING disabled user billing, which is no longer in file\n" in log
+        assert await disabled_users(root) == ["billing"]
+        assert not await root.drift(
+            WITH_QUEUE.replace("billing, pass", "billing, disabled: true, pass")
+        )
         stays = "no longer in file, but still on this node:"
         assert [line for line in log.splitlines() if stays in line] == [
-            f"WARNING {stays} user billing",
             f"WARNING {stays} acl billing has consume on default/*",
             f"WARNING {stays} acl billing has produce on default/*",
             f"INFO {stays} queue jobs",
         ]
+
+
+@as_root
+async def test_a_user_that_returns_is_enabled_with_the_password_and_rights_of_the_file(root):
+    narrower = FILE.replace("produce, ", "")
+    async with new_volume(root) as volume:
+        await volume.start(FILE, is_first=True)
+        for text in (NO_USERS, NO_USERS, f"{NO_USERS}\nqueues: [{{name: jobs}}]"):
+            await volume.start(text)
+            assert await disabled_users(root) == ["billing"]
+            assert volume.warnings.current() == []
+        with patch.dict(os.environ, BILLING_PASSWORD="a-rotated-password"):
+            assert "INFO enabled user billing" in await volume.start(narrower)
+            assert not await root.drift(narrower)
+        assert await disabled_users(root) == []
+        assert volume.warnings.current() == []
+
+        await root.client.security.alter_user("billing", disabled=True)
+        await volume.start(WITH_QUEUE)
+        assert await disabled_users(root) == ["billing"]
+
+
+@as_root
+async def test_a_user_that_returns_to_rabbitmqs_format_gets_its_new_password(root):
+    async with new_volume(root) as volume:
+        await volume.start(rabbitmq_file(), is_first=True)
+        await volume.start(json.dumps({"vhosts": [{"name": "/"}]}))
+        log = await volume.start(rabbitmq_file(read="").replace(PASSWORD, "a-rotated-password"))
+        assert "INFO removed permission billing (consume on *)" in log
+        assert await has_password(root, "a-rotated-password")
+        assert await disabled_users(root) == []
+
+
+@as_root
+async def test_a_return_does_not_enable_a_user_that_the_operator_or_the_file_disables(root):
+    async with new_volume(root) as volume:
+        await volume.start("users: [{name: ada}, {name: bob}]", is_first=True)
+        await root.client.security.alter_user("ada", disabled=True)
+        await volume.start(NO_USERS)
+        await volume.start("users: [{name: ada}, {name: bob, disabled: true}]")
+        assert await disabled_users(root) == ["ada", "bob"]
+        assert volume.warnings.current() == []
+
+
+@as_root
+async def test_the_default_user_and_a_user_enabled_by_hand_stay_enabled(root):
+    async with new_volume(root) as volume:
+        await volume.start("users: [{name: admin}, {name: bob}]", is_first=True)
+        await volume.start(NO_USERS, default_user="admin")
+        assert await disabled_users(root) == ["bob"]
+        await root.client.security.alter_user("bob", disabled=False)
+        await volume.start(WITH_QUEUE, default_user="admin")
+        assert await disabled_users(root) == []
+
+
+@as_root
+async def test_an_interrupted_start_forgets_no_user_that_has_left(root):
+    both = "users: [{name: ada}, {name: bob}]"
+    original = Security.alter_user
+
+    async def fail_after_one(security, name, **changes):
+        await original(security, name, **changes)
+        raise SystemError
+
+    async with new_volume(root) as volume:
+        await volume.start(both, is_first=True)
+        with patch.object(Security, "alter_user", fail_after_one):
+            await volume.start(NO_USERS)
+        assert len(await disabled_users(root)) == 1
+        await volume.start(NO_USERS)
+        assert await disabled_users(root) == ["ada", "bob"]
+        await volume.start(both)
+        assert await disabled_users(root) == []
+
+        with patch.object(Security, "alter_user", fail_after_one):
+            await volume.start(NO_USERS)
+        await volume.start(both)
+        assert await disabled_users(root) == []
 
 
 @as_root
@@ -402,8 +488,8 @@ async def test_an_edit_of_rabbitmqs_format_changes_only_its_own_settings(root):
     async with new_volume(root) as volume:
         await volume.start(rabbitmq_file(), is_first=True)
         log = await volume.start(text(1_000))
-        for name in ("user billing", "acl billing has produce on default/*"):
-            assert f"WARNING no longer in file, but still on this node: {name}\n" in log
+        assert "still on this node: acl billing has produce on default/*\n" in log
+        assert await disabled_users(root) == ["billing"]
         await root.apply(text(1_000, tags=["manual"]))
         await volume.start(text(2_000))
         assert await root.drift(text(2_000, tags=["manual"])) == set()
