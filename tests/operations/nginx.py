@@ -27,6 +27,10 @@ http {{
   fastcgi_temp_path fastcgi;
   uwsgi_temp_path uwsgi;
   scgi_temp_path scgi;
+  {sites}
+}}
+"""
+_SITE = """
   upstream nodes {{ {servers} }}
   server {{
     listen 127.0.0.1:{port};
@@ -35,7 +39,6 @@ http {{
       {directives}
     }}
   }}
-}}
 """
 
 
@@ -51,23 +54,31 @@ async def nginx(
 
     `directives` go into the location. Without any, nginx sends the header `Host: nodes`.
     """
-    assert Path(NGINX).exists(), "these tests need nginx, which .ci/run installs"
     nodes = [urlsplit(url) for url in node_urls]
     port = port or free_ports(1)[0]
-    configuration = _CONFIGURATION.format(
+    site = _SITE.format(
         servers=" ".join(f"server {node.netloc};" for node in nodes),
         scheme=nodes[0].scheme,
         port=port,
         prefix=prefix,
         directives=directives,
     )
+    async with serving(site):
+        yield f"http://127.0.0.1:{port}{prefix}"
+
+
+@contextlib.asynccontextmanager
+async def serving(sites: str) -> AsyncIterator[None]:
+    """Runs nginx with these `upstream` and `server` blocks."""
+    assert Path(NGINX).exists(), "these tests need nginx, which .ci/run installs"
+    configuration = _CONFIGURATION.format(sites=sites)
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "nginx.conf").write_text(configuration)
         arguments = ("-p", folder, "-c", "nginx.conf", "-e", "stderr")
         process = await asyncio.create_subprocess_exec(NGINX, *arguments)
         try:
             await _until_listening(process, Path(folder, "nginx.pid"))
-            yield f"http://127.0.0.1:{port}{prefix}"
+            yield
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
