@@ -101,16 +101,23 @@ class CertificateAuthority(KeyPair):
         if ca_expiry <= now:
             raise ValueError(f"the CA expired on {ca_expiry:%Y-%m-%d}")
         key = ec.generate_private_key(ec.SECP256R1())
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
         builder = (
             _builder(_name(common_name), key, min(now + lifetime, ca_expiry), is_ca=False)
             .issuer_name(self.certificate.subject)
-            .add_extension(issuer, critical=False)
+            .add_extension(self._key_identifier(), critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         )
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         return KeyPair(builder.sign(self.key, hashes.SHA256()), key)
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        """Repeats the CA's own identifier, which other tools, such as Helm, compute differently."""
+        try:
+            own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
+        except x509.ExtensionNotFound:
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own.value)
 
 
 def _builder(
