@@ -40,4 +40,5 @@ VOLUME /var/lib/quorumq
 EXPOSE 1883 5672 6379 8083 9092 9400 9460 9480 9500 9600 29092 61613 61614 61616
 HEALTHCHECK --interval=10s --timeout=5s --start-period=5m CMD ["python", "-I", "-m", "node.cli.healthcheck"]
 ENTRYPOINT ["quorumq"]
+# The node starts only with QUORUMQ_DEFAULT_USER and QUORUMQ_DEFAULT_PASSWORD, or QUORUMQ_AUTH_MODE.
 CMD ["serve", "--standalone"]

@@ -2,10 +2,11 @@
 #
 #   docker compose -f deploy/compose.yaml up --build --wait
 #
-# There is no authentication, so the ports are published on loopback only.
+# Authentication is off unless you add compose.tls.yaml, so the ports are published on loopback only.
 name: quorumq
 
 x-environment: &environment
+  QUORUMQ_AUTH_MODE: disabled
   QUORUMQ_PEERS: 1=node-1:9500,2=node-2:9500,3=node-3:9500
   QUORUMQ_PEER_LISTEN: 0.0.0.0:9500
   QUORUMQ_HTTP_LISTEN: 0.0.0.0:9480

@@ -24,6 +24,7 @@ class ClientAccess:
 
     ca_file: Path | None = None
     token: str | None = field(default=None, repr=False)
+    metrics_token: str | None = field(default=None, repr=False)
 
     async def connect(self, servers: str) -> quorumq.Client:
         return await quorumq.connect(servers, ca_file=self.ca_file, token=self.token)

@@ -51,6 +51,7 @@ class TestedNode:
         self.settings: dict[str, object] = {
             name: f"{address_of(node_id)}:{port}" for name, port in _PORTS.items()
         }
+        self.settings["auth_mode"] = "disabled"  # See jepsen/security.py.
         self.expected_exits = frozenset({0})  # and what a fault may make of it
         self.is_wanted = False  # whether it should run: nobody has killed or stopped it
         self.disk: FaultyDisk | None = None  # mounted on `data_dir` for the faults of disks

@@ -20,11 +20,12 @@ async def http_get(
 ) -> tuple[int, str]:
     """Status and body; status 0 when nobody answers in time."""
     host, _, port = endpoint.rpartition(":")
+    login = f"Authorization: Bearer {access.metrics_token}\r\n" if access.metrics_token else ""
     try:
         async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, int(port), ssl=access.http_context)
             try:
-                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
+                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n{login}\r\n".encode())
                 answer = await reader.read()
             finally:
                 writer.transport.abort()  # Closing TLS would wait for a paused node.

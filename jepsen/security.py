@@ -30,8 +30,9 @@ def require_security(cluster: TestedCluster, program: Path, folder: Path) -> Non
             "auth_mode": "required",
             "auth_root_token_file": folder / "root.token",
         }
-    cluster.access = ClientAccess(folder / "ca.pem")
     root_token = (folder / "root.token").read_text().strip()
+    # Only the root token works on a node that has restarted without a majority.
+    cluster.access = ClientAccess(folder / "ca.pem", metrics_token=root_token)
     cluster.root_access = replace(cluster.access, token=root_token)
 
 

@@ -54,6 +54,7 @@ from node.api.mqtt.parts import SubscriptionLimits
 from node.base import startup
 from node.base.background.timing import poll_until, wait_at_most
 from node.base.config import NodeConfig
+from node.base.config.open_ports import metrics_need_login
 from node.base.counters import NodeCounters, thread_busy_s, watch_loop
 from node.base.encryption.key_source import KeySource
 from node.base.rpc.errors import status_of
@@ -71,6 +72,7 @@ from node.protocols.connection.server import ServerParts
 from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION
 from node.protocols.grpc.server import GrpcServer
 from node.protocols.http.monitoring import MonitoringPort
+from node.protocols.http.scrapers import refusal_of
 from node.server import huge_pages, idle_memory
 from node.server.broker import Broker, BrokerOptions
 from node.server.listeners import OptionalListeners
@@ -461,7 +463,9 @@ class Node:
         )
         if self._is_worker or not self.config.metrics_listen:
             return
-        self._metrics = metrics_port(sources, self._tls)
+        needs_login = metrics_need_login(self.config)
+        check_scraper = partial(refusal_of, services.api.callers) if needs_login else None
+        self._metrics = metrics_port(sources, self._tls, check_scraper)
         with startup.listening("metrics_listen", self.config.metrics_listen):
             await self._metrics.start(self.config.metrics_listen)
 

@@ -142,7 +142,8 @@ def test_a_ci_service(image, network, tmp_path):
 
 def test_the_script_for_a_random_kafka_port(image, network, tmp_path):
     (script,) = re.findall(r'SCRIPT = """(.*?)"""', PAGE, re.DOTALL)
-    container = BuildahContainer(network, image, {})
+    environment = dict(re.findall(r'with_env\("(\w+)", "(.+)"\)', PAGE))
+    container = BuildahContainer(network, image, {}, environment)
     container.start("node", ["sh", "-c", script])
     network.publish(("127.0.0.1", 32768), (container.address, 9092))
     container.run("sh", "-c", "echo localhost:32768 > /tmp/kafka")

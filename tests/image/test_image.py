@@ -20,7 +20,7 @@ def test_the_default_command_runs_a_standalone_node(image, network, tmp_path):
     # The data stays in the container's own volume. buildah 1.28 would choose at random between
     # that and a mount at the same path.
     volumes = {"/etc/quorumq/definitions.yaml": tmp_path / "definitions.yaml"}
-    container = BuildahContainer(network, image, volumes)
+    container = BuildahContainer(network, image, volumes, {"QUORUMQ_AUTH_MODE": "disabled"})
     config = container.config
     assert config["User"] == "10001:10001"
     assert list(config["Volumes"]) == ["/var/lib/quorumq"]

@@ -28,7 +28,7 @@ import sys
 from node.cli.root import run
 for name in ("metrics-listen", "peer-listen", "listen"):
     folder = f"--data-dir={sys.argv[1]}/{name}"
-    print(run(["serve", "--node-id=1", folder, f"--{name}=192.0.2.1:9000"]))
+    print(run(["serve", "--node-id=1", "--auth-mode=disabled", folder, f"--{name}=192.0.2.1:9000"]))
 """
 
 

@@ -254,6 +254,8 @@ class Kubelet:
         self._network.set_names(names)
 
     def _start(self, manifest: dict[str, Any]) -> RunningPod:
+        for wanted in manifest["spec"].get("initContainers", []):
+            self._container(manifest, wanted).run(*wanted["command"])
         container = self._container(manifest)
         container.start(manifest["metadata"]["name"], self._program(manifest))
         return RunningPod(manifest, container)
@@ -261,9 +263,9 @@ class Kubelet:
     def _program(self, manifest: Any) -> list[str]:
         return [*self._image.entrypoint, *manifest["spec"]["containers"][0]["args"]]
 
-    def _container(self, manifest: Any) -> Container:
+    def _container(self, manifest: Any, wanted: Any = None) -> Container:
         spec = manifest["spec"]
-        (wanted,), identity = spec["containers"], spec["securityContext"]
+        wanted, identity = wanted or spec["containers"][0], spec["securityContext"]
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
         mounts = [
             Mount(self._volume(manifest, volumes[m["name"]]), m["mountPath"], "readOnly" in m)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import math
+import shutil
 import subprocess
 
 import aiohttp
@@ -55,8 +56,9 @@ def _configure(folder, cluster, rules):
     (job,) = config["scrape_configs"]
     if cluster.tls.ca_file.exists():
         job["tls_config"]["ca_file"] = str(cluster.tls.ca_file)
+        shutil.copy(cluster.tls.root_token_file, folder / job["authorization"]["credentials_file"])
     else:
-        del job["tls_config"]
+        del job["tls_config"], job["authorization"]
     del job["static_configs"]
     job["file_sd_configs"] = [{"files": ["targets.json"], "refresh_interval": "5s"}]
     (folder / "prometheus.yml").write_text(yaml.dump(config))

@@ -1,15 +1,22 @@
 """Renders what the chart offers to parent charts, load balancers, cert-manager and Prometheus."""
 
+import asyncio
 import shutil
+import subprocess
+from base64 import b64decode
 from pathlib import Path
 
+import pytest
 import yaml
 
 from node.base import config
+from node.base.config.open_ports import check_open_ports
+from node.base.tls.directory import TlsDirectory
 from tests.operations.test_deployment import CHART, helm_offline, succeeded
 from tests.tidy.source import ROOT
 
 CERT_MANAGER = {"secretName": "tls", "certManager": {"enabled": True, "issuerRef": {"name": "ca"}}}
+MONITOR = {"enabled": True, "secretName": "scraper"}
 
 
 def render(folder, values, chart=CHART, release="quorumq"):
@@ -33,7 +40,7 @@ async def test_a_parent_chart_can_have_several_clusters(tmp_path):
     values = {
         "global": {"team": "shop"},
         "jobs": {"enabled": True, "settings": {"log_level": "debug"}},
-        "events": {"enabled": True, "nameOverride": "events", "serviceMonitor": {"enabled": True}},
+        "events": {"enabled": True, "nameOverride": "events", "serviceMonitor": MONITOR},
         "unused": {"enabled": False, "nameOverride": "unused"},
     }
     found = render(tmp_path, values, parent, "shop")
@@ -102,6 +109,51 @@ async def test_a_public_certificate_leaves_the_node_certificates_to_the_cli(tmp_
     assert {"name": "QUORUMQ_SERVER_NAME", "value": name} in job["env"]
 
 
+async def test_only_the_init_container_gets_the_key_of_the_charts_ca(tmp_path):
+    values = {"tls": {"hosts": ["mq.example"]}, "definitions": {"file": "topics: []"}}
+    found = render(tmp_path, values)
+    assert found["Secret", "quorumq-tls-ca"]["data"].keys() == {"ca.pem", "ca.key"}
+    pod = found["StatefulSet", "quorumq"]["spec"]["template"]["spec"]
+    (issuer,), (node,) = pod["initContainers"], pod["containers"]
+    assert {one["name"] for one in issuer["volumeMounts"]} == {"ca", "tls"}
+    assert "ca" not in {one["name"] for one in node["volumeMounts"]}
+    assert "mq.example" in issuer["env"][-1]["value"].split(",")
+    volumes = found["Job", "quorumq-definitions"]["spec"]["template"]["spec"]["volumes"]
+    keys = [item["key"] for one in volumes[1:] for item in one["secret"]["items"]]
+    assert keys == ["ca.pem", "root.token"]
+
+
+async def test_a_certificate_from_the_charts_ca_passes_strict_verification(tmp_path):
+    for name, content in render(tmp_path, {})["Secret", "quorumq-tls-ca"]["data"].items():
+        (tmp_path / name).write_bytes(b64decode(content))
+    files = TlsDirectory(tmp_path)
+    certificate, _ = files.issue_node(1, ["localhost"])
+    verify = ["openssl", "verify", "-x509_strict", "-CAfile", files.ca_file, certificate]
+    await asyncio.to_thread(subprocess.run, verify, check=True)
+
+
+@pytest.mark.parametrize(
+    ("values", "modes"),
+    [
+        ({}, ("required", "required")),
+        ({"tls": {"mode": "disabled"}, "auth": {"mode": "disabled"}}, ("", "disabled")),
+        (
+            {"tls": {"mode": "disabled"}, "settings": {"auth_allow_plaintext_peers": True}},
+            ("", "required"),
+        ),
+    ],
+)
+async def test_the_node_accepts_the_modes_of_the_chart(tmp_path, values, modes):
+    pod = render(tmp_path, values)["StatefulSet", "quorumq"]["spec"]["template"]["spec"]
+    variables = {
+        one["name"]: one.get("value", "").replace("$(QUORUMQ_NODE_ID)", "1")
+        for one in pod["containers"][0]["env"]
+    }
+    node = config.load({"node_id": 1, "peer_advertise": "a:9500"}, variables)
+    check_open_ports(node, has_auth_mode="QUORUMQ_AUTH_MODE" in variables, choices="")
+    assert (node.tls_mode, node.auth_mode) == modes
+
+
 async def test_only_the_service_for_clients_is_exposed(tmp_path):
     found = render(tmp_path, {"service": {"type": "LoadBalancer", "annotations": {"a": "true"}}})
     assert found["Service", "quorumq"]["spec"]["type"] == "LoadBalancer"
@@ -113,11 +165,11 @@ async def test_the_values_of_an_older_chart_can_be_reused(tmp_path):
     values = dict.fromkeys(("service", "serviceMonitor", "nameOverride"))
     values["tls"] = {"secretName": "tls", "certManager": None}
     values["kafka"] = {"enabled": True, "external": None}
-    assert len(render(tmp_path, values)) == 5
+    assert len(render(tmp_path, values)) == 6
 
 
 async def test_the_service_monitor_fits_the_certificates_and_the_alerts(tmp_path):
-    values = {"tls": CERT_MANAGER, "serviceMonitor": {"enabled": True, "labels": {"release": "p"}}}
+    values = {"tls": CERT_MANAGER, "serviceMonitor": MONITOR | {"labels": {"release": "p"}}}
     found = render(tmp_path, values, release="shop")
     monitor = found["ServiceMonitor", "shop-quorumq"]["spec"]
     wanted = monitor["selector"]["matchLabels"].items()
@@ -125,6 +177,7 @@ async def test_the_service_monitor_fits_the_certificates_and_the_alerts(tmp_path
     assert selected == [("Service", "shop-quorumq-nodes")]
     (endpoint,) = monitor["endpoints"]
     assert endpoint["relabelings"][0]["replacement"].startswith("quorumq")
+    assert endpoint["basicAuth"]["password"] == {"name": "scraper", "key": "password"}
     certificate = found["Certificate", "shop-quorumq-1"]["spec"]
     tls = endpoint["tlsConfig"]
     assert tls["serverName"] in certificate["dnsNames"]

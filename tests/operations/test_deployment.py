@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -28,6 +29,7 @@ from tests.operations.containers import (
 )
 from tests.operations.kubernetes import (
     CLAIMS,
+    CORE,
     DOMAIN,
     NAMESPACE,
     ControlPlane,
@@ -48,6 +50,7 @@ pytestmark = pytest.mark.timeout(900)  # The first test builds the image and ins
 
 CHART = ROOT / "deploy/helm/quorumq"
 SECURED = ["--set=tls.secretName=quorumq-tls", "--set=auth.secretName=quorumq-root"]
+OPEN = "--set=tls.mode=disabled,auth.mode=disabled"
 WITH_SQS = "--set=sqs.enabled=true"
 # Sends 30 records and consumes them. Prints how many the topic has, and the nodes' addresses.
 ROUND_TRIP = """
@@ -225,7 +228,7 @@ def listening_ports(container):
 async def test_the_image_runs_a_standalone_node(image, network):
     (network.folder / "definitions.yaml").write_text(DEFINITIONS)
     definitions = Mount(network.folder / "definitions.yaml", "/etc/quorumq/definitions.yaml", True)
-    environment = {"QUORUMQ_KAFKA_ADVERTISE": "127.0.0.1:10092"}
+    environment = {"QUORUMQ_KAFKA_ADVERTISE": "127.0.0.1:10092", "QUORUMQ_AUTH_MODE": "disabled"}
     container = single_container(network, image, environment, definitions)
     try:
         check_standalone_node(network, container, [*image.entrypoint, *image.arguments], 1000)
@@ -233,16 +236,33 @@ async def test_the_image_runs_a_standalone_node(image, network):
         image.path(definitions.target).unlink()  # Other containers would find an empty file.
 
 
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/operate/deployment.md", marks=pytest.mark.exhaustive)]
+)
+async def test_the_manuals_docker_run_starts_a_node_that_requires_logins(image, network, page):
+    command = [*image.entrypoint, *image.arguments]
+    assert single_container(network, image, {}).run(*command, check=False).returncode == 2
+    variables = re.findall(r" (?:-e|--env) (QUORUMQ_DEFAULT_\w+)=(\S+)", (ROOT / page).read_text())
+    container = single_container(network, image, dict(variables))
+    container.start("node", command)
+    wait_until_container_is_healthy(container)
+    assert "UNAUTHENTICATED" in container.run("quorumq", "topic", "list", check=False).stderr
+    login = [f"{name.replace('DEFAULT_', '')}={value}" for name, value in variables]
+    assert "admin" in container.run("env", *login, "quorumq", "whoami").stdout
+    assert network.call(http_request, f"{container.address}:9600", "/metrics", tls=False)[0] == 401
+
+
 async def test_a_member_opens_no_further_port_and_needs_its_settings(image, network):
     command = [*image.entrypoint, *image.arguments]
-    settings = {"QUORUMQ_NODE_ID": "1", "QUORUMQ_ADVERTISE": "127.0.0.1:9400"}
+    no_logins = {"QUORUMQ_AUTH_MODE": "disabled"}
+    settings = {"QUORUMQ_NODE_ID": "1", "QUORUMQ_ADVERTISE": "127.0.0.1:9400", **no_logins}
     member = single_container(network, image, settings)
     member.start("member", command)
     wait_until_container_is_healthy(member)
     ports = {address.rpartition(":")[2] for address in listening_ports(member)}
     assert ports == {"9400", "9500", "9600"}
     assert member.stop(40) == 0
-    refused = single_container(network, image, {}).run(*command, check=False)
+    refused = single_container(network, image, no_logins).run(*command, check=False)
     assert refused.returncode == 11
     assert "QUORUMQ_NODE_ID" in refused.stderr
 
@@ -271,7 +291,7 @@ async def test_a_secured_standalone_node_applies_its_definitions(image, network)
 @pytest.mark.exhaustive
 async def test_a_development_cluster_serves_other_containers(image, network):
     container = single_container(network, image, {})
-    options = ["--host=0.0.0.0", "--all", "--nodes=3", "--data-dir=dev"]
+    options = ["--host=0.0.0.0", "--all", "--nodes=3", "--data-dir=dev", "--set=auth_mode=disabled"]
     container.start("dev", [*image.entrypoint, "dev", *options])
     wait_until(lambda: "Ctrl-C" in (network.folder / "dev.log").read_text(), "the banner")
     assert "unprotected" in (network.folder / "dev.log").read_text()
@@ -288,7 +308,7 @@ def helm_offline(tmp_path, *arguments):
 
 
 async def test_the_chart_passes_lint(tmp_path):
-    for values in ([], SECURED, ["--set=replicas=1,http.enabled=false"]):
+    for values in ([], SECURED, [OPEN], ["--set=replicas=1,http.enabled=false"]):
         result = helm_offline(tmp_path, "lint", "--strict", CHART, *values)
         assert result.returncode == 0, result.stdout
 
@@ -309,7 +329,9 @@ async def test_the_chart_passes_lint(tmp_path):
 )
 async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
     for values in ([], [f"--set={name}=null"]):
-        assert str(port) not in succeeded(helm_offline(tmp_path, "template", CHART, *values))
+        # The chart's random Secrets could contain the number.
+        text = succeeded(helm_offline(tmp_path, "template", CHART, *SECURED, *values))
+        assert str(port) not in text
     enabled = f"--set={name}.enabled=true"
     manifests = succeeded(helm_offline(tmp_path, "template", "quorumq", CHART, enabled))
     found = {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(manifests)}
@@ -458,7 +480,10 @@ async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
         ("tls.certManager.enabled=true", "tls.secretName"),
         ("kafka.external.advertise=a:1", "needs kafka.enabled"),
         ("kafka.enabled=true,kafka.external.advertise=a:1", "its own address"),
-        ("tls.publicSecretName=public", "tls.publicSecretName needs tls.secretName"),
+        ("tls.mode=disabled,tls.publicSecretName=public", "tls.publicSecretName needs TLS"),
+        ("tls.mode=disabled", "settings.auth_allow_plaintext_peers=true"),
+        ("tls.mode=preferred", "settings.auth_allow_plaintext_peers=true"),
+        ("serviceMonitor.enabled=true", "serviceMonitor.secretName"),
     ],
 )
 async def test_the_chart_rejects_bad_values(tmp_path, value, message):
@@ -513,18 +538,18 @@ def check_dry_runs(plane, folder):
     }
     (values := folder / "values.yaml").write_text(yaml.dump(unusual))
     assert 'value: "2000000"' in succeeded(plane.helm("template", CHART, "--values", values))
-    assert succeeded(dry_run("quorumq")).count("(server dry run)") == 5
+    assert succeeded(dry_run("quorumq")).count("(server dry run)") == 7
     succeeded(dry_run("a" * 53, *SECURED, "--values", values))
     root = dry_run("quorumq", "--set=podSecurityContext.runAsUser=0")
     assert 'violate PodSecurity "restricted' in root.stderr
 
 
 @pytest.mark.exhaustive
-async def test_the_chart_installs_a_cluster(image, network):
+async def test_an_open_release_stays_open_or_is_secured_in_steps(image, network):
     plane = ControlPlane(network)
     check_dry_runs(plane, network.folder)
     kubelet = Kubelet(plane, network, image)
-    assert "WARNING" in succeeded(upgrade(plane))
+    assert "WARNING" in succeeded(upgrade(plane, OPEN))
     kubelet.run_until_rolled_out("quorumq")
     client = Container(network, image, {"QUORUMQ_SERVERS": f"quorumq.{DOMAIN}:9400"}, [])
     addresses = [f"quorumq-{number}.quorumq-nodes.{DOMAIN}:9400" for number in (1, 2, 3)]
@@ -534,6 +559,48 @@ async def test_the_chart_installs_a_cluster(image, network):
         check_console(network, f"{first.address}:9480", tls=False, host=f"{host}:9480")
     budget = f"/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets/quorumq"
     wait_until(lambda: plane.api(budget)["status"]["disruptionsAllowed"] == 1, "the budget")
+
+    assert "set tls.mode=disabled,auth.mode=disabled" in upgrade(plane).stderr
+    for tls, auth in ("allowed", "permissive"), ("preferred", "permissive"), ("required",) * 2:
+        succeeded(upgrade(plane, f"--set=tls.mode={tls},auth.mode={auth}"))
+        kubelet.run_until_rolled_out("quorumq")
+    first = kubelet.pods["quorumq-1"].container
+    assert round_trip(first)[0] == 60
+    check_console(network, f"{first.address}:9480", tls=True, host="localhost:9480")
+
+
+@pytest.mark.exhaustive
+async def test_the_default_chart_is_protected_and_keeps_its_secrets(image, network):
+    def generated():
+        found = plane.api(f"{CORE}/secrets")["items"]
+        return {one["metadata"]["name"]: one["data"] for one in found if one["type"] == "Opaque"}
+
+    plane = ControlPlane(network)
+    kubelet = Kubelet(plane, network, image)
+    assert "WARNING" not in succeeded(upgrade(plane))
+    kubelet.run_until_rolled_out("quorumq")
+    secrets = generated()
+    assert secrets.keys() == {"quorumq-tls-ca", "quorumq-root-token"}
+    first = kubelet.pods["quorumq-1"].container
+    assert round_trip(first)[0] == 30
+    assert first.run("ls", "/etc/quorumq/tls").stdout.split() == [
+        "ca.pem",
+        "node-1.key",
+        "node-1.pem",
+    ]
+    check_console(network, f"{first.address}:9480", tls=True, host="localhost:9480")
+    assert network.call(http_request, f"{first.address}:9600", "/metrics", tls=True)[0] == 401
+
+    succeeded(upgrade(plane, "--set=replicas=4"))
+    kubelet.run_until_rolled_out("quorumq")
+    assert kubelet.pods["quorumq-1"].container is first
+    assert round_trip(kubelet.pods["quorumq-4"].container)[0] == 60
+
+    rendered = succeeded(plane.helm("template", "quorumq", CHART, "-s", "templates/secrets.yaml"))
+    assert "immutable" in plane.kubectl("apply", "--filename=-", stdin=rendered).stderr
+    succeeded(plane.helm("uninstall", "quorumq"))
+    succeeded(upgrade(plane, "--set=replicas=4"))
+    assert generated() == secrets
 
 
 def wait_until_healthy(kubelet):
@@ -563,6 +630,7 @@ async def test_the_secured_chart_survives_a_rolling_update(image, network):
     assert "WARNING" not in succeeded(upgrade(plane, *SECURED))
     kubelet = Kubelet(plane, network, image)
     kubelet.run_until_rolled_out("quorumq")
+    assert "set tls.secretName as before" in upgrade(plane).stderr
     assert all(kubelet.passes(pod, "livenessProbe") for pod in kubelet.pods.values())
     first = kubelet.pods["quorumq-1"].container
     assert round_trip(first)[0] == 30

@@ -32,6 +32,9 @@ service:
 serviceMonitor:
   enabled: false
   interval: 15s
+  # A Secret with the username and password of a user who may describe the cluster. Prometheus needs
+  # it if logins are required.
+  secretName: ""
   # The labels that your Prometheus selects, such as `release: kube-prometheus-stack`.
   labels: {}
   # Adds the alerts as a PrometheusRule. One copy covers all clusters of a Prometheus.
@@ -58,10 +61,14 @@ encryption:
   secretName: ""
 
 tls:
-  # A Secret with ca.pem, and node-N.pem and node-N.key for each node. Empty disables TLS.
+  # A Secret with ca.pem, and node-N.pem and node-N.key for each node. If it is empty, the chart
+  # creates a CA in the Secret NAME-tls-ca, and each pod gets a certificate when it starts.
   secretName: ""
-  # `allowed` and `preferred` are the steps for securing a running cluster.
+  # `disabled` turns TLS off. `allowed` and `preferred` are the steps for securing a running cluster.
   mode: required
+  # Further names and IP addresses, such as that of a load balancer, for the certificates from the
+  # chart's CA or from cert-manager.
+  hosts: []
   # A Secret with tls.crt and tls.key, such as from a public CA, which clients see instead.
   publicSecretName: ""
   # A Secret whose ca.crt has the CAs of client certificates. Empty selects the nodes' CAs.
@@ -71,15 +78,15 @@ tls:
     enabled: false
     # Such as {name: quorumq-ca, kind: Issuer}. If it is empty, you create the Certificates.
     issuerRef: {}
-    # Further names and IP addresses for the certificates, such as that of a load balancer.
+    # These are added to tls.hosts.
     hosts: []
     # A Secret whose ca.crt has all trusted CAs, for rotating the CA. Empty selects that of node 1.
     caSecretName: ""
 
 auth:
-  # A Secret with the key root.token. Empty disables authentication.
+  # A Secret with the key root.token. If it is empty, the chart creates the Secret NAME-root-token.
   secretName: ""
-  # `permissive` is the step for securing a running cluster.
+  # `disabled` gives everybody full access. `permissive` is the step for securing a running cluster.
   mode: required
 
 # Single sign-on. `settings` takes oidc_issuer, oidc_audience and oidc_client_id. See docs/operate/single-sign-on.md.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.rules import AUTHENTICATED, AccessRule
+from node.api.access.rules import AUTHENTICATED, DESCRIBE_CLUSTER, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.auth.credentials import SignInCallback
 from node.api.auth.logins import LoginStore
@@ -39,6 +39,7 @@ class CallerApi:
         self._audit_logout = admission.change("Logout", _nothing, AUTHENTICATED)
         # This takes a ReadRequest, and checks the caller's right and quota.
         self.check_read = admission.download("Read", _nothing, AccessRule(Action.CONSUME))
+        self.check_metrics = admission.query("Metrics", _nothing, DESCRIBE_CLUSTER)
 
     async def authenticate(self, operation: str, context: RequestContext) -> None:
         """Sets the context's principal. A rejection is audited under the name `operation`."""

@@ -253,7 +253,10 @@ class Settings:
         " started from copied data directories apart from the original.",
         shown="none",
     )
-    metrics_listen: str = _listen("Listen address for `/metrics`, `/healthz` and `/readyz`.")
+    metrics_listen: str = _listen(
+        "Listen address for `/metrics`, `/healthz` and `/readyz`. With `auth_mode=required`,"
+        " `/metrics` needs a login unless this is a loopback address."
+    )
 
     # --- HTTP API and console
     http_listen: str = _listen("Listen address for the HTTP API and the console.")
@@ -477,6 +480,12 @@ class Settings:
         "`required` rejects callers without credentials. `permissive` verifies credentials and"
         " applies ACLs, but gives callers without credentials full access. `disabled` ignores"
         " credentials.",
+        shown="`disabled` if all ports are on loopback; otherwise it must be set",
+    )
+    auth_allow_plaintext_peers: bool = _switch(
+        False,
+        "With `auth_mode=required`, let `peer_listen` accept plaintext beyond loopback. Anyone who"
+        " can reach that port can then join as a node and read all data.",
     )
     auth_root_token_file: Path | None = _file(  # noqa: RUF009
         "File with a token of at least 32 characters that authenticates as `root`, which has all"

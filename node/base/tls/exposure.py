@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from node.base.config import ANY_HOST, NodeConfig
-from node.base.config.values import is_loopback
+from node.base.config.open_ports import ports_beyond_loopback
 from node.base.tls.certificates import is_among
 from node.base.tls.material import TlsMaterial
 
@@ -49,22 +49,15 @@ def exposure_summary(config: NodeConfig) -> str:
     return ". ".join([f"these ports are unprotected: {ports}", *risks]) if risks else ""
 
 
-def _exposed_ports(config: NodeConfig) -> list[tuple[str, str]]:
-    """Returns the setting and the address of each port that listens beyond loopback."""
-    ports = [(setting, getattr(config, setting)) for setting in _WITHOUT_TLS]
-    ports += [(f"{one.setting}_listen", one.listen) for one in config.protocol_listeners]
-    ports.append(("worker_listen", config.worker_listen))
-    return [(setting, at) for setting, at in ports if at and not is_loopback(at)]
-
-
 def _plaintext_ports(config: NodeConfig) -> list[tuple[str, str]]:
-    return [] if config.tls_mode == "required" else _exposed_ports(config)
+    return [] if config.tls_mode == "required" else ports_beyond_loopback(config)
 
 
 def _anonymous_ports(config: NodeConfig) -> list[tuple[str, str]]:
     if config.auth_mode == "required":
         return []
-    return [(name, at) for name, at in _exposed_ports(config) if name not in _WITHOUT_LOGINS]
+    ports = ports_beyond_loopback(config)
+    return [(name, at) for name, at in ports if name not in _WITHOUT_LOGINS]
 
 
 def _tls_remedy(config: NodeConfig) -> str:

@@ -20,6 +20,8 @@ import uvloop
 
 from cluster.tasks import TaskGroup
 from node.base import config, startup
+from node.base.config.open_ports import check_open_ports
+from node.base.config.sources import read_settings
 from node.base.config.standalone import STANDARD_PORTS
 from node.base.config.values import ValueRefused, is_loopback, parse_endpoint
 from node.base.encryption.key_file import create_key_file
@@ -48,6 +50,10 @@ if TYPE_CHECKING:
 _READY_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
 _CLIENT_VARIABLES = {"QUORUMQ_CA_FILE": "tls_ca_file", "QUORUMQ_TOKEN_FILE": "auth_root_token_file"}
+_AUTH_CHOICES = (
+    "To require logins, add --secure. To give everybody who can reach the nodes full access, add"
+    " --set auth_mode=disabled"
+)
 _NODE_ENVIRONMENT = {
     "QUORUMQ_CONFIG": "",
     # Otherwise a node.py or cluster.py in the working directory would shadow the server's packages.
@@ -91,7 +97,8 @@ def _parse_host(_context: click.Context, _option: click.Parameter, text: str) ->
     default="127.0.0.1",
     metavar="ADDRESS",
     callback=_parse_host,
-    help="Listen for clients on this address, or with 0.0.0.0 on all. Default: 127.0.0.1.",
+    help="Listen for clients on this address, or with 0.0.0.0 on all. Beyond loopback, it needs"
+    " --secure or --set auth_mode=disabled. Default: 127.0.0.1.",
 )
 @option.flag(
     "--secure",
@@ -235,7 +242,8 @@ def _define_node(
     keys = {"encryption_key_file": dev_directory.key_file(directory)} if layout.encrypted else {}
     settings = {**secured, **keys, **overrides, **managed}
     try:
-        config.load(settings)
+        has_auth_mode = "auth_mode" in read_settings(settings, os.environ, None)
+        check_open_ports(config.load(settings), has_auth_mode=has_auth_mode, choices=_AUTH_CHOICES)
     except config.ConfigError as error:
         raise failures.CommandFailed("CONFIG", str(error)) from None
     return LocalNode(

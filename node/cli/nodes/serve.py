@@ -15,6 +15,7 @@ import uvloop
 
 from node.base import config
 from node.base.config.near_misses import near_miss_warnings
+from node.base.config.open_ports import MEMBER_CHOICES, STANDALONE_CHOICES, check_open_ports
 from node.base.config.other_brokers import other_broker_warning
 from node.base.config.sources import read_settings
 from node.base.config.standalone import DEFAULT_USER, DEFINITIONS, names_default_user
@@ -86,6 +87,8 @@ def command(
 ) -> int:
     """Run a node until SIGTERM or SIGINT.
 
+    A node that listens beyond loopback needs --auth-mode, or a standalone node's default user.
+
     On the first signal, the node transfers leadership, finishes its requests and exits. A second
     signal stops it immediately. SIGHUP is ignored.
 
@@ -97,15 +100,22 @@ def command(
     """
     signals.ignore_sighup()
     os.umask(GROUP_AND_OTHERS)  # The workers inherit it.
-    near_misses = list(near_miss_warnings(os.environ))
+    ignored = list(near_miss_warnings(os.environ))
+    if standalone and (warning := other_broker_warning(os.environ)):
+        ignored.append(warning)
     try:
         given = read_settings(flags, os.environ, config_file)
         if standalone and "auth_mode" not in given and _requires_login(given):
             flags["auth_mode"] = "required"
         alone = config.load_standalone(flags, os.environ, config_file) if standalone else None
         settings = alone or config.load(flags, os.environ, config_file)
+        check_open_ports(
+            settings,
+            has_auth_mode="auth_mode" in given or settings.auth_mode == "required",
+            choices=STANDALONE_CHOICES if alone else MEMBER_CHOICES,
+        )
     except config.ConfigError as error:
-        raise failures.CommandFailed("CONFIG", ". ".join([str(error), *near_misses])) from None
+        raise failures.CommandFailed("CONFIG", ". ".join([str(error), *ignored])) from None
     if definitions is not None and alone is None:
         raise click.UsageError(f"--definitions needs a standalone node; {_APPLY_ADVICE}")
     # Nothing is open until `run` has installed the handlers that stop the node gracefully.
@@ -114,9 +124,7 @@ def command(
     logs.configure(
         node_id=settings.node_id, log_format=settings.log_format, log_level=settings.log_level
     )
-    for warning in near_misses:
-        logger.warning("%s", warning)
-    if standalone and (warning := other_broker_warning(os.environ)):
+    for warning in ignored:
         logger.warning("%s", warning)
     if sys.platform != "linux":
         logger.warning(

@@ -9,6 +9,7 @@ import asyncio
 import importlib
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
 from cluster.tasks import TaskGroup
@@ -28,8 +29,19 @@ _CONNECTIONS_MAX = 64
 _CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _HOST_HEADER = re.compile(rb"\r\nhost:", re.IGNORECASE)
 
-# This returns the status and the body for a path.
-Pages = Callable[[str], Awaitable[tuple[int, bytes]]]
+
+@dataclass(frozen=True, slots=True)
+class Scraper:
+    """Describes a caller of `/metrics`."""
+
+    host: str
+    port: int
+    authorization: str = field(repr=False)  # The header, or "" if there is none.
+
+
+Page = tuple[int, bytes]  # A status and a body.
+Pages = Callable[[str], Awaitable[Page]]  # It takes a path.
+ScraperCheck = Callable[[Scraper], Awaitable[Page | None]]  # It returns the refusal, if any.
 
 
 async def node_page(
@@ -37,7 +49,7 @@ async def node_page(
     is_ready: Callable[[], bool],
     awaited: Callable[[], str],
     metrics: Callable[[], Awaitable[bytes]],
-) -> tuple[int, bytes]:
+) -> Page:
     """Returns the status and the body of a node's monitoring page.
 
     `awaited` names the partitions that the node has yet to catch up with.
@@ -56,10 +68,13 @@ async def node_page(
 
 
 class MonitoringPort:
-    """Answers GET and HEAD requests without authentication."""
+    """Answers GET and HEAD requests. `check_scraper` guards `/metrics`; the probes are open."""
 
-    def __init__(self, pages: Pages, accept_tls: AcceptTls | None) -> None:
+    def __init__(
+        self, pages: Pages, accept_tls: AcceptTls | None, check_scraper: ScraperCheck | None = None
+    ) -> None:
         self._pages = pages
+        self._check_scraper = check_scraper
         self._listener = Listener(
             lambda: _ProbeConnection(self._hand_over),
             Port(_CONNECTIONS_MAX, accept_tls),
@@ -92,17 +107,27 @@ class MonitoringPort:
                     self._server = self._new_server()
         connection.attach(self._server)
 
+    async def _page(self, request: web.BaseRequest) -> Page:
+        if request.path == "/metrics" and self._check_scraper is not None:
+            host, port, *_ = request.get_extra_info("peername") or ("", 0)
+            scraper = Scraper(host, port, request.headers.get("Authorization", ""))
+            if refusal := await self._check_scraper(scraper):
+                return refusal
+        return await self._pages(request.path)
+
     def _new_server(self) -> web.Server:
         from aiohttp import web
 
         async def respond(request: web.BaseRequest) -> web.Response:
             headers = {"Content-Type": _CONTENT_TYPE, "Server": "quorumq"}
             if request.method in ("GET", "HEAD"):
-                status, body = await self._pages(request.path)
+                status, body = await self._page(request)
             else:
                 status = 405
                 body = b"only GET and HEAD\n"
                 headers["Allow"] = "GET, HEAD"
+            if status == 401:
+                headers["WWW-Authenticate"] = 'Bearer realm="quorumq"'
             response = web.Response(status=status, body=body, headers=headers)
             response.force_close()
             return response

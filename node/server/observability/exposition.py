@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 
 from node.base.counters import Histogram, NodeCounters, ScheduleGauges
 from node.base.tls.terminator import TlsTerminator
-from node.protocols.http.monitoring import MonitoringPort, node_page
+from node.protocols.http.monitoring import MonitoringPort, ScraperCheck, node_page
 from node.server.broker import Broker
 from node.server.observability import feature_metrics
 from node.server.observability.families import counter, gauge
@@ -294,7 +294,9 @@ def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
     )
 
 
-def metrics_port(sources: Sources, tls: TlsTerminator | None = None) -> MonitoringPort:
+def metrics_port(
+    sources: Sources, tls: TlsTerminator | None = None, check_scraper: ScraperCheck | None = None
+) -> MonitoringPort:
     """Returns the monitoring port of a node that has no supervisor."""
 
     async def metrics() -> bytes:
@@ -306,7 +308,7 @@ def metrics_port(sources: Sources, tls: TlsTerminator | None = None) -> Monitori
         awaited=lambda: sources.health.awaited,
         metrics=metrics,
     )
-    return MonitoringPort(pages, None if tls is None else tls.accept_http)
+    return MonitoringPort(pages, None if tls is None else tls.accept_http, check_scraper)
 
 
 async def read_metrics(sources: Sources) -> CollectorRegistry:

@@ -16,6 +16,7 @@ from prometheus_client.core import Metric
 
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
+from node.protocols.http.monitoring import Page, Scraper
 
 _LENGTH = struct.Struct("<I")
 
@@ -40,6 +41,20 @@ class NodeReadiness:
 @dataclass(frozen=True, slots=True)
 class MetricsRequest:
     pass
+
+
+@dataclass(frozen=True, slots=True)
+class ScraperRequest:
+    """Asks whether a caller may read `/metrics`. Only workers know the users and their rights."""
+
+    number: int
+    scraper: Scraper
+
+
+@dataclass(frozen=True, slots=True)
+class ScraperVerdict:
+    number: int  # of the ScraperRequest
+    refusal: Page | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +88,11 @@ class Failure:
     error: StartupError
 
 
-Message = Assignment | NodeReadiness | MetricsRequest | Status | MetricsReport | Failure
+# A scraper gets this if no worker can check its login.
+CANNOT_CHECK_SCRAPER: Page = 503, b"no worker of this node can check a login now\n"
+
+_ToWorker = Assignment | NodeReadiness | MetricsRequest | ScraperRequest
+Message = _ToWorker | Status | MetricsReport | ScraperVerdict | Failure
 
 
 class Channel:

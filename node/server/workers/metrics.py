@@ -15,8 +15,9 @@ from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from node.protocols.http.monitoring import node_page
+from node.protocols.http.monitoring import Page, Scraper, node_page
 from node.server.observability.families import counter, gauge
+from node.server.workers.channel import CANNOT_CHECK_SCRAPER
 from node.server.workers.process import Slot
 
 LARGEST = frozenset(
@@ -92,8 +93,17 @@ class NodePages(Collector):
     is_ready: Callable[[], bool]
     ended: Callable[[], Iterable[Metric]]
 
-    async def page(self, path: str) -> tuple[int, bytes]:
+    async def page(self, path: str) -> Page:
         return await node_page(path, self.is_ready, self._awaited, self._metrics)
+
+    async def check_scraper(self, scraper: Scraper) -> Page | None:
+        """Asks the worker that is most likely to answer. Returns its refusal, if any."""
+        running = [slot.process for slot in self.slots.values() if slot.process is not None]
+        started = [process for process in running if process.status.accepts_peers]
+        if not started:
+            return CANNOT_CHECK_SCRAPER
+        process = min(started, key=lambda one: (one.silent_ticks or 0, not one.status.is_ready))
+        return await process.check_scraper(scraper)
 
     def _awaited(self) -> str:
         for slot in self.slots.values():

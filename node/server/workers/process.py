@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -18,6 +19,7 @@ from node.base.background.timing import wait_at_most
 from node.base.config import NodeConfig
 from node.base.startup import StartupError
 from node.base.system_calls import ended_child, exit_code
+from node.protocols.http.monitoring import Page, Scraper
 from node.server.workers import channel
 from node.server.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
 
@@ -60,6 +62,8 @@ class WorkerProcess:
         self._channel: channel.Channel | None = None
         self._is_asked = False  # A MetricsRequest is unanswered.
         self._reported = asyncio.Event()  # Set by its answer, or when the process ends.
+        self._scraper_numbers = itertools.count()
+        self._verdicts: dict[int, asyncio.Future[Page | None]] = {}  # by ScraperRequest.number
         # One socket pair carries messages, and the other the descriptors of peer connections.
         self._end, their_end = socket.socketpair()
         self._peers, their_peers = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -130,6 +134,17 @@ class WorkerProcess:
             self.send(channel.MetricsRequest())
         await wait_at_most(_METRICS_TIMEOUT_S, self._reported.wait())
 
+    async def check_scraper(self, scraper: Scraper) -> Page | None:
+        """Returns the worker's refusal, if any. A worker that does not answer in time refuses."""
+        number = next(self._scraper_numbers)
+        verdict = self._verdicts[number] = asyncio.get_running_loop().create_future()
+        self.send(channel.ScraperRequest(number, scraper))
+        try:
+            await asyncio.wait([verdict], timeout=_METRICS_TIMEOUT_S)
+        finally:
+            del self._verdicts[number]
+        return verdict.result() if verdict.done() else channel.CANNOT_CHECK_SCRAPER
+
     def _take(self, message: channel.Message, on_status: Callable[[], None]) -> None:
         if isinstance(message, channel.Status):
             self.silent_ticks = 0
@@ -140,6 +155,9 @@ class WorkerProcess:
             self.families = message.families or self.families
             self._is_asked = False
             self._reported.set()
+        elif isinstance(message, channel.ScraperVerdict):
+            if verdict := self._verdicts.get(message.number):
+                verdict.set_result(message.refusal)
         elif isinstance(message, channel.Failure):
             self.failure = message.error
 

@@ -26,6 +26,7 @@ from cluster.tasks import TaskGroup
 from node.base import startup
 from node.base.background.timing import every
 from node.base.config import PROTOCOLS, ConfigError, NodeConfig
+from node.base.config.open_ports import metrics_need_login
 from node.protocols.connection.descriptors import raise_open_files_limit
 from node.protocols.http.monitoring import MonitoringPort
 from node.server.old_peers import refuse_old_peers
@@ -117,7 +118,9 @@ class Supervisor:
             self._tls_identity = tls.temporary_identity
             self._tasks.start(tls.watch_files(), name="TLS files")
         pages = NodePages(self._slots, lambda: self._is_ready, lambda: self._ended_counters)
-        monitoring = MonitoringPort(pages.page, None if tls is None else tls.accept_http)
+        accept_tls = None if tls is None else tls.accept_http
+        check_scraper = pages.check_scraper if metrics_need_login(config) else None
+        monitoring = MonitoringPort(pages.page, accept_tls, check_scraper)
         resources.push_async_callback(monitoring.close)
         await _bind(config, "metrics_listen", monitoring.start)
         peer_port = ports.PeerPort(self._deliver_peer, self._tasks)

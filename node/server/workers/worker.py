@@ -17,10 +17,12 @@ from cluster.tasks import TaskGroup
 from cluster.worker_address import WORKER_ID_STEP
 from node.base import startup
 from node.base.background.timing import QUICK_RETRY_S, retry
+from node.protocols.http.scrapers import refusal_of
 from node.server import node as server
 from node.server.observability import logs
 from node.server.workers import claimed_space, scheduling
 from node.server.workers.channel import (
+    CANNOT_CHECK_SCRAPER,
     Assignment,
     Channel,
     Failure,
@@ -28,6 +30,8 @@ from node.server.workers.channel import (
     MetricsRequest,
     NodeReadiness,
     Roster,
+    ScraperRequest,
+    ScraperVerdict,
     Status,
 )
 
@@ -148,8 +152,17 @@ class _SupervisorLink:
             elif isinstance(message, MetricsRequest):
                 families = [] if self._node is None else await self._node.metric_families()
                 self._channel.send(MetricsReport(families))
+            elif isinstance(message, ScraperRequest):
+                self._tasks.start(self._check_scraper(message), name="scraper")
         # The supervisor has died. This covers the cases in which the kernel sends no signal.
         os._exit(startup.EXIT_FAILED)
+
+    async def _check_scraper(self, request: ScraperRequest) -> None:
+        if self._node is None or self._node.services is None:
+            self._channel.send(ScraperVerdict(request.number, CANNOT_CHECK_SCRAPER))
+            return
+        refusal = await refusal_of(self._node.services.api.callers, request.scraper)
+        self._channel.send(ScraperVerdict(request.number, refusal))
 
     async def _report(self) -> None:
         while True:

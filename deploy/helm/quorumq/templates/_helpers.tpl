@@ -37,9 +37,38 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{ include "quorumq.name" . }}-$(QUORUMQ_NODE_ID).{{ include "quorumq.podDomain" . }}
 {{- end }}
 
+{{/* These two are empty for false. */}}
+{{- define "quorumq.hasTls" -}}
+{{ if ne .Values.tls.mode "disabled" }}true{{ end }}
+{{- end }}
+
+{{- define "quorumq.issuesCertificates" -}}
+{{ if and (include "quorumq.hasTls" .) (not .Values.tls.secretName) }}true{{ end }}
+{{- end }}
+
+{{/* The name of the Secret with the root token. It is empty if authentication is disabled. */}}
+{{- define "quorumq.authSecret" -}}
+{{- if ne .Values.auth.mode "disabled" -}}
+{{ .Values.auth.secretName | default (printf "%s-root-token" (include "quorumq.name" .)) }}
+{{- end }}
+{{- end }}
+
+{{/* The hosts of a node's certificate, as a JSON array. They contain $(QUORUMQ_NODE_ID). */}}
+{{- define "quorumq.certifiedHosts" -}}
+{{- $hosts := concat (include "quorumq.serviceHosts" . | fromJsonArray) (list (include "quorumq.podHost" .) "localhost") }}
+{{- $hosts = concat $hosts (.Values.tls.hosts | default list) ((.Values.tls.certManager).hosts | default list) }}
+{{- range compact (list (.Values.settings).advertise (.Values.settings).kafka_advertise ((.Values.kafka).external).advertise) }}
+  {{- $hosts = append $hosts (regexReplaceAll ":[^:]*$" . "" | trimAll "[]") }}
+{{- end }}
+{{- uniq $hosts | toJson }}
+{{- end }}
+
 {{/* The Secret and the key that hold the trusted CAs. */}}
 {{- define "quorumq.caSecret" -}}
-{{- if (.Values.tls.certManager).enabled -}}
+{{- if include "quorumq.issuesCertificates" . -}}
+name: {{ include "quorumq.name" . }}-tls-ca
+key: ca.pem
+{{- else if (.Values.tls.certManager).enabled -}}
 name: {{ .Values.tls.certManager.caSecretName | default (printf "%s-1" .Values.tls.secretName) | quote }}
 key: ca.crt
 {{- else -}}
@@ -197,7 +226,7 @@ oidc_client_secret_file: /etc/quorumq/oidc/client-secret
 {{- if (.Values.oidc).caSecretName }}
 oidc_ca_file: /etc/quorumq/oidc-ca/ca.crt
 {{- end }}
-{{- if .Values.tls.secretName }}
+{{- if include "quorumq.hasTls" . }}
 tls_mode: {{ .Values.tls.mode }}
 tls_ca_file: /etc/quorumq/tls/ca.pem
 {{- if .Values.tls.publicSecretName }}
@@ -213,18 +242,25 @@ tls_key_file: /etc/quorumq/tls/node-$(QUORUMQ_NODE_ID).key
 tls_client_ca_file: /etc/quorumq/tls-clients/ca.crt
 {{- end }}
 {{- end }}
-{{- if .Values.auth.secretName }}
 auth_mode: {{ .Values.auth.mode }}
+{{- if include "quorumq.authSecret" . }}
 auth_root_token_file: /etc/quorumq/auth/root.token
 {{- end }}
 {{- end }}
 
-{{/* The variables with which the CLI verifies the nodes. */}}
-{{- define "quorumq.cliTls" -}}
+{{/* The variables with which the CLI verifies the nodes and logs in. */}}
+{{- define "quorumq.cliAccess" -}}
+{{- if include "quorumq.hasTls" . }}
 - {name: QUORUMQ_CA_FILE, value: /etc/quorumq/tls/ca.pem}
 {{- /* An advertised name may select the public certificate, which that CA did not sign. */}}
 {{- if .Values.tls.publicSecretName }}
 - {name: QUORUMQ_SERVER_NAME, value: {{ include "quorumq.host" . }}}
+{{- end }}
+{{- else if include "quorumq.authSecret" . }}
+- {name: QUORUMQ_TLS, value: "false"}
+{{- end }}
+{{- if include "quorumq.authSecret" . }}
+- {name: QUORUMQ_TOKEN_FILE, value: /etc/quorumq/auth/root.token}
 {{- end }}
 {{- end }}
 
@@ -244,8 +280,8 @@ WARNING: settings.{{ $name }} is not a node setting; {{ $advice }}
 {{- end }}
 {{- end }}
 
-{{/* The monitoring port needs no credentials, and the kubelet does not verify certificates. */}}
+{{/* The probes need no credentials, and the kubelet does not verify certificates. */}}
 {{- define "quorumq.probeTarget" -}}
 port: metrics
-scheme: {{ if .Values.tls.secretName }}HTTPS{{ else }}HTTP{{ end }}
+scheme: {{ if include "quorumq.hasTls" . }}HTTPS{{ else }}HTTP{{ end }}
 {{- end }}

@@ -1,13 +1,10 @@
 {{- $manager := .Values.tls.certManager | default dict }}
-{{- if and $manager.enabled $manager.issuerRef }}
+{{- if and (include "quorumq.hasTls" .) $manager.enabled $manager.issuerRef }}
 {{- $name := include "quorumq.name" . }}
-{{- $hosts := concat (include "quorumq.serviceHosts" . | fromJsonArray) (list (include "quorumq.podHost" .) "localhost") ($manager.hosts | default list) }}
-{{- range compact (list (.Values.settings).advertise (.Values.settings).kafka_advertise ((.Values.kafka).external).advertise) }}
-  {{- $hosts = append $hosts (regexReplaceAll ":[^:]*$" . "" | trimAll "[]") }}
-{{- end }}
+{{- $hosts := include "quorumq.certifiedHosts" . | fromJsonArray }}
 {{- range $id := untilStep 1 (add1 .Values.replicas | int) 1 }}
 {{- $names := dict }}
-{{- range uniq $hosts }}
+{{- range $hosts }}
   {{- $host := replace "$(QUORUMQ_NODE_ID)" (toString $id) . }}
   {{- $field := ternary "ipAddresses" "dnsNames" (regexMatch "^[0-9.]+$|:" $host) }}
   {{- $_ := set $names $field (append (get $names $field | default list) $host) }}

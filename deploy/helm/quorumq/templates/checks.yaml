@@ -23,8 +23,47 @@
 {{- end }}
 
 {{- range $name := list "publicSecretName" "clientCaSecretName" }}
-  {{- if and (get $.Values.tls $name) (not $.Values.tls.secretName) }}
-    {{- fail (printf "tls.%s needs tls.secretName, for the certificates that identify the nodes" $name) }}
+  {{- if and (get $.Values.tls $name) (not (include "quorumq.hasTls" $)) }}
+    {{- fail (printf "tls.%s needs TLS, but tls.mode is disabled" $name) }}
+  {{- end }}
+{{- end }}
+
+{{- /* A pod that begins to require TLS or a login cannot work with the pods and clients that still run. */}}
+{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "quorumq.name" .)).spec }}
+  {{- $running := dict }}
+  {{- range (first .template.spec.containers).env }}
+    {{- $_ := set $running .name .value }}
+  {{- end }}
+  {{- $hasOwnCertificates := false }}
+  {{- range .template.spec.volumes }}
+    {{- if and (eq .name "tls") (not (hasKey . "emptyDir")) }}
+      {{- $hasOwnCertificates = true }}
+    {{- end }}
+  {{- end }}
+  {{- $keep := list }}
+  {{- if include "quorumq.issuesCertificates" $ }}
+    {{- if $hasOwnCertificates }}
+      {{- fail "the running pods would not trust certificates from the chart's CA; set tls.secretName as before" }}
+    {{- else if and (not $running.QUORUMQ_TLS_MODE) (ne $.Values.tls.mode "allowed") }}
+      {{- $keep = append $keep "tls.mode=disabled" }}
+    {{- end }}
+  {{- end }}
+  {{- $isOpen := eq ($running.QUORUMQ_AUTH_MODE | default "disabled") "disabled" }}
+  {{- if and $isOpen (eq $.Values.auth.mode "required") (not $.Values.auth.secretName) }}
+    {{- $keep = append $keep "auth.mode=disabled" }}
+  {{- end }}
+  {{- with $keep }}
+    {{- fail (printf "the running pods lack the TLS or the logins that these values require, and cannot change in one step. To keep them as they are, set %s. To secure them without downtime, see docs/operate/deployment.md#updating" (join "," .)) }}
+  {{- end }}
+{{- end }}
+
+{{- if eq .Values.auth.mode "required" }}
+  {{- $isWaived := has (toString (.Values.settings).auth_allow_plaintext_peers) (list "true" "1") }}
+  {{- if and (ne .Values.tls.mode "required") (not $isWaived) }}
+    {{- fail "without tls.mode=required, any pod could join as a node and read all data without a login. If only the nodes can reach port 9500, set settings.auth_allow_plaintext_peers=true; for a cluster without logins, set auth.mode=disabled" }}
+  {{- end }}
+  {{- if and (.Values.serviceMonitor).enabled (not .Values.serviceMonitor.secretName) }}
+    {{- fail "Prometheus needs a login; set serviceMonitor.secretName, as in docs/operate/deployment.md#monitoring" }}
   {{- end }}
 {{- end }}
 
@@ -35,7 +74,7 @@
     {{- fail (printf "Secret %s lacks the key file, which must be named keys" .) }}
   {{- end }}
 {{- end }}
-{{- if and .Values.tls.secretName (not $manager.enabled) }}
+{{- if and (include "quorumq.hasTls" .) .Values.tls.secretName (not $manager.enabled) }}
   {{- $secret := .Values.tls.secretName }}
   {{- with (lookup "v1" "Secret" $.Release.Namespace $secret).data }}
     {{- $files := . }}

@@ -65,14 +65,7 @@ spec:
           env:
             - {name: QUORUMQ_SERVERS, value: "{{ include "quorumq.host" . }}:9400"}
             - {name: QUORUMQ_DURING_ROLLOUT, value: "true"}
-            {{- if .Values.tls.secretName }}
-            {{- include "quorumq.cliTls" . | nindent 12 }}
-            {{- else if .Values.auth.secretName }}
-            - {name: QUORUMQ_TLS, value: "false"}
-            {{- end }}
-            {{- if .Values.auth.secretName }}
-            - {name: QUORUMQ_TOKEN_FILE, value: /etc/quorumq/auth/root.token}
-            {{- end }}
+            {{- include "quorumq.cliAccess" . | trim | nindent 12 }}
           {{- with $definitions.secretName }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
@@ -82,15 +75,16 @@ spec:
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
             - {name: definitions, mountPath: /etc/quorumq/definitions, readOnly: true}
-            {{- range $volume := list "tls" "auth" }}
-            {{- if (get $.Values $volume).secretName }}
-            - {name: {{ $volume }}, mountPath: /etc/quorumq/{{ $volume }}, readOnly: true}
+            {{- if include "quorumq.hasTls" . }}
+            - {name: tls, mountPath: /etc/quorumq/tls, readOnly: true}
             {{- end }}
+            {{- if include "quorumq.authSecret" . }}
+            - {name: auth, mountPath: /etc/quorumq/auth, readOnly: true}
             {{- end }}
       volumes:
         - {name: definitions, configMap: {name: {{ $name }}}}
         {{- /* It gets none of the nodes' private keys. */}}
-        {{- if .Values.tls.secretName }}
+        {{- if include "quorumq.hasTls" . }}
         {{- $ca := include "quorumq.caSecret" . | fromYaml }}
         - name: tls
           secret:
@@ -98,7 +92,7 @@ spec:
             defaultMode: 288 # 0440
             items: [{key: {{ $ca.key }}, path: ca.pem}]
         {{- end }}
-        {{- with .Values.auth.secretName }}
+        {{- with include "quorumq.authSecret" . }}
         - name: auth
           secret:
             secretName: {{ quote . }}

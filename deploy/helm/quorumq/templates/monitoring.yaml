@@ -18,7 +18,12 @@ spec:
       interval: {{ $monitor.interval | default "15s" }}
       # A metric's own `namespace` is that of the broker, and must not be renamed.
       honorLabels: true
-      {{- if .Values.tls.secretName }}
+      {{- with $monitor.secretName }}
+      basicAuth:
+        username: {name: {{ quote . }}, key: username}
+        password: {name: {{ quote . }}, key: password}
+      {{- end }}
+      {{- if include "quorumq.hasTls" . }}
       scheme: https
       tlsConfig:
         ca:

@@ -53,6 +53,36 @@ spec:
           labelSelector:
             matchLabels: {{- include "quorumq.selector" $ | nindent 14 }}
         {{- end }}
+      {{- if include "quorumq.issuesCertificates" . }}
+      # Helm cannot put a node id into a certificate. Only this container sees the CA's key.
+      initContainers:
+        - name: certificate
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command:
+            - sh
+            - -ec
+            - |
+              cd /etc/quorumq/tls
+              rm -f ca.* node-*
+              cp ../ca/ca.pem .
+              ln -s ../ca/ca.key .
+              quorumq tls issue --dir . --days 3650 --node "$QUORUMQ_NODE_ID=$HOSTS"
+              rm ca.key
+          env:
+            - name: QUORUMQ_NODE_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            - name: HOSTS
+              value: {{ include "quorumq.certifiedHosts" . | fromJsonArray | join "," | quote }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: {{- include "quorumq.resources" . | nindent 12 }}
+          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
+          volumeMounts:
+            - {name: ca, mountPath: /etc/quorumq/ca, readOnly: true}
+            - {name: tls, mountPath: /etc/quorumq/tls}
+      {{- end }}
       containers:
         - name: quorumq
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -79,14 +109,7 @@ spec:
             # For `kubectl exec POD -- quorumq ...`.
             - name: QUORUMQ_SERVERS
               value: {{ include "quorumq.podHost" . }}:9400
-            {{- if .Values.tls.secretName }}
-            {{- include "quorumq.cliTls" . | nindent 12 }}
-            {{- else if .Values.auth.secretName }}
-            - {name: QUORUMQ_TLS, value: "false"}
-            {{- end }}
-            {{- if .Values.auth.secretName }}
-            - {name: QUORUMQ_TOKEN_FILE, value: /etc/quorumq/auth/root.token}
-            {{- end }}
+            {{- include "quorumq.cliAccess" . | trim | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -170,7 +193,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/quorumq}
             - {name: tmp, mountPath: /tmp}
-            {{- range $volume := list "tls" "auth" "encryption" "oidc" "ldap" "authHttp" }}
+            {{- if include "quorumq.hasTls" . }}
+            - {name: tls, mountPath: /etc/quorumq/tls, readOnly: true}
+            {{- end }}
+            {{- if include "quorumq.authSecret" . }}
+            - {name: auth, mountPath: /etc/quorumq/auth, readOnly: true}
+            {{- end }}
+            {{- range $volume := list "encryption" "oidc" "ldap" "authHttp" }}
             {{- if (get $.Values $volume | default dict).secretName }}
             - {name: {{ kebabcase $volume }}, mountPath: /etc/quorumq/{{ kebabcase $volume }}, readOnly: true}
             {{- end }}
@@ -191,16 +220,34 @@ spec:
             {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- range $volume := list "tls" "auth" "encryption" "oidc" "ldap" "authHttp" }}
-        {{- with (get $.Values $volume | default dict).secretName }}
-        - name: {{ kebabcase $volume }}
-          {{- if and (eq $volume "tls") ($.Values.tls.certManager).enabled }}
-          {{- include "quorumq.certManagerVolume" $ | nindent 10 }}
+        {{- if include "quorumq.issuesCertificates" . }}
+        - {name: tls, emptyDir: {medium: Memory}}
+        - name: ca
+          secret:
+            secretName: {{ (include "quorumq.caSecret" . | fromYaml).name }}
+            defaultMode: 288 # 0440
+        {{- else if include "quorumq.hasTls" . }}
+        - name: tls
+          {{- if (.Values.tls.certManager).enabled }}
+          {{- include "quorumq.certManagerVolume" . | nindent 10 }}
           {{- else }}
+          secret:
+            secretName: {{ quote .Values.tls.secretName }}
+            defaultMode: 288 # 0440
+          {{- end }}
+        {{- end }}
+        {{- with include "quorumq.authSecret" . }}
+        - name: auth
           secret:
             secretName: {{ quote . }}
             defaultMode: 288 # 0440
-          {{- end }}
+        {{- end }}
+        {{- range $volume := list "encryption" "oidc" "ldap" "authHttp" }}
+        {{- with (get $.Values $volume | default dict).secretName }}
+        - name: {{ kebabcase $volume }}
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
         {{- end }}
         {{- end }}
         {{- with .Values.tls.publicSecretName }}
