@@ -1216,6 +1216,8 @@ type AlterTopicRequest struct {
 	UpdateMask    *fieldmaskpb.FieldMask `protobuf:"bytes,4,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	ValidateOnly  bool                   `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	Activate      bool                   `protobuf:"varint,6,opt,name=activate,proto3" json:"activate,omitempty"`
+	AllowDataLoss bool                   `protobuf:"varint,7,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,8,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1292,6 +1294,20 @@ func (x *AlterTopicRequest) GetActivate() bool {
 	return false
 }
 
+func (x *AlterTopicRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *AlterTopicRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
 type AlterTopicResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topic         *TopicInfo             `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -1348,6 +1364,7 @@ type DeleteTopicRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	TopicId       *string                `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3,oneof" json:"topic_id,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,3,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1394,6 +1411,13 @@ func (x *DeleteTopicRequest) GetTopicId() string {
 		return *x.TopicId
 	}
 	return ""
+}
+
+func (x *DeleteTopicRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeleteTopicResponse struct {
@@ -2499,6 +2523,8 @@ type AlterSubscriptionRequest struct {
 	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
 	Config         *SubscriptionConfig    `protobuf:"bytes,4,opt,name=config,proto3" json:"config,omitempty"`
 	UpdateMask     *fieldmaskpb.FieldMask `protobuf:"bytes,5,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
+	AllowDataLoss  bool                   `protobuf:"varint,6,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent        []byte                 `protobuf:"bytes,7,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2568,6 +2594,20 @@ func (x *AlterSubscriptionRequest) GetUpdateMask() *fieldmaskpb.FieldMask {
 	return nil
 }
 
+func (x *AlterSubscriptionRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *AlterSubscriptionRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
 type AlterSubscriptionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Subscription  *SubscriptionInfo      `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
@@ -2617,6 +2657,7 @@ type DeleteSubscriptionRequest struct {
 	Topic          string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	Name           string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
+	Consent        []byte                 `protobuf:"bytes,4,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2670,6 +2711,13 @@ func (x *DeleteSubscriptionRequest) GetSubscriptionId() string {
 		return *x.SubscriptionId
 	}
 	return ""
+}
+
+func (x *DeleteSubscriptionRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeleteSubscriptionResponse struct {
@@ -3579,6 +3627,7 @@ func (x *ListConsumerGroupsResponse) GetNextPageToken() string {
 type DeleteConsumerGroupRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,2,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3618,6 +3667,13 @@ func (x *DeleteConsumerGroupRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *DeleteConsumerGroupRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeleteConsumerGroupResponse struct {
@@ -5755,6 +5811,8 @@ type SeekRequest struct {
 	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
 	Start          *StartPosition         `protobuf:"bytes,4,opt,name=start,proto3,oneof" json:"start,omitempty"`
 	Partitions     []*SeekPartition       `protobuf:"bytes,5,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	AllowDataLoss  bool                   `protobuf:"varint,6,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent        []byte                 `protobuf:"bytes,7,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -5824,6 +5882,20 @@ func (x *SeekRequest) GetPartitions() []*SeekPartition {
 	return nil
 }
 
+func (x *SeekRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *SeekRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
 type SeekResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Positions     []*PartitionPosition   `protobuf:"bytes,1,rep,name=positions,proto3" json:"positions,omitempty"`
@@ -5875,6 +5947,7 @@ type PurgeRequest struct {
 	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
 	Partitions     []uint32               `protobuf:"varint,4,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	KeepSessions   bool                   `protobuf:"varint,5,opt,name=keep_sessions,json=keepSessions,proto3" json:"keep_sessions,omitempty"`
+	Consent        []byte                 `protobuf:"bytes,6,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -5942,6 +6015,13 @@ func (x *PurgeRequest) GetKeepSessions() bool {
 		return x.KeepSessions
 	}
 	return false
+}
+
+func (x *PurgeRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type PurgeResponse struct {
@@ -6364,6 +6444,7 @@ type CancelRecordsRequest struct {
 	Records            []*RecordToCancel      `protobuf:"bytes,4,rep,name=records,proto3" json:"records,omitempty"`
 	DedupIds           []string               `protobuf:"bytes,5,rep,name=dedup_ids,json=dedupIds,proto3" json:"dedup_ids,omitempty"`
 	WaitingDeadLetters bool                   `protobuf:"varint,6,opt,name=waiting_dead_letters,json=waitingDeadLetters,proto3" json:"waiting_dead_letters,omitempty"`
+	Consent            []byte                 `protobuf:"bytes,7,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -6438,6 +6519,13 @@ func (x *CancelRecordsRequest) GetWaitingDeadLetters() bool {
 		return x.WaitingDeadLetters
 	}
 	return false
+}
+
+func (x *CancelRecordsRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type CancelResult struct {
@@ -6585,6 +6673,7 @@ type RedriveRequest struct {
 	DestinationTopic        string                 `protobuf:"bytes,13,opt,name=destination_topic,json=destinationTopic,proto3" json:"destination_topic,omitempty"`
 	DestinationSubscription string                 `protobuf:"bytes,14,opt,name=destination_subscription,json=destinationSubscription,proto3" json:"destination_subscription,omitempty"`
 	AllowedTopics           []string               `protobuf:"bytes,15,rep,name=allowed_topics,json=allowedTopics,proto3" json:"allowed_topics,omitempty"`
+	Consent                 []byte                 `protobuf:"bytes,16,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
@@ -6720,6 +6809,13 @@ func (x *RedriveRequest) GetDestinationSubscription() string {
 func (x *RedriveRequest) GetAllowedTopics() []string {
 	if x != nil {
 		return x.AllowedTopics
+	}
+	return nil
+}
+
+func (x *RedriveRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
 	}
 	return nil
 }
@@ -12108,7 +12204,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\"k\n" +
 	"\x13CreateTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12'\n" +
-	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\x83\x02\n" +
+	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\xc5\x02\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12/\n" +
@@ -12116,15 +12212,18 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vupdate_mask\x18\x04 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\x12#\n" +
 	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12\x1a\n" +
-	"\bactivate\x18\x06 \x01(\bR\bactivateB\v\n" +
+	"\bactivate\x18\x06 \x01(\bR\bactivate\x12&\n" +
+	"\x0fallow_data_loss\x18\a \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\b \x01(\fR\aconsentB\v\n" +
 	"\t_topic_id\"z\n" +
 	"\x12AlterTopicResponse\x12+\n" +
 	"\x05topic\x18\x01 \x01(\v2\x15.quorumq.v1.TopicInfoR\x05topic\x12&\n" +
 	"\foperation_id\x18\x02 \x01(\tH\x00R\voperationId\x88\x01\x01B\x0f\n" +
-	"\r_operation_id\"U\n" +
+	"\r_operation_id\"o\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
-	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01B\v\n" +
+	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12\x18\n" +
+	"\aconsent\x18\x03 \x01(\fR\aconsentB\v\n" +
 	"\t_topic_id\"0\n" +
 	"\x13DeleteTopicResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\"w\n" +
@@ -12265,21 +12364,24 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x06_start\"\x87\x01\n" +
 	"\x1aCreateSubscriptionResponse\x12@\n" +
 	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\x12'\n" +
-	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\xfb\x01\n" +
+	"\x0falready_existed\x18\x02 \x01(\bR\x0ealreadyExisted\"\xbd\x02\n" +
 	"\x18AlterSubscriptionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12,\n" +
 	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01\x126\n" +
 	"\x06config\x18\x04 \x01(\v2\x1e.quorumq.v1.SubscriptionConfigR\x06config\x12;\n" +
 	"\vupdate_mask\x18\x05 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
-	"updateMaskB\x12\n" +
+	"updateMask\x12&\n" +
+	"\x0fallow_data_loss\x18\x06 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\a \x01(\fR\aconsentB\x12\n" +
 	"\x10_subscription_id\"]\n" +
 	"\x19AlterSubscriptionResponse\x12@\n" +
-	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\"\x87\x01\n" +
+	"\fsubscription\x18\x01 \x01(\v2\x1c.quorumq.v1.SubscriptionInfoR\fsubscription\"\xa1\x01\n" +
 	"\x19DeleteSubscriptionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12,\n" +
-	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01B\x12\n" +
+	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01\x12\x18\n" +
+	"\aconsent\x18\x04 \x01(\fR\aconsentB\x12\n" +
 	"\x10_subscription_id\"E\n" +
 	"\x1aDeleteSubscriptionResponse\x12'\n" +
 	"\x0fsubscription_id\x18\x01 \x01(\tR\x0esubscriptionId\"\xe6\x01\n" +
@@ -12384,9 +12486,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\"{\n" +
 	"\x1aListConsumerGroupsResponse\x125\n" +
 	"\x06groups\x18\x01 \x03(\v2\x1d.quorumq.v1.ConsumerGroupInfoR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"0\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"J\n" +
 	"\x1aDeleteConsumerGroupRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x1d\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aconsent\x18\x02 \x01(\fR\aconsent\"\x1d\n" +
 	"\x1bDeleteConsumerGroupResponse\"2\n" +
 	"\x1cDescribeConsumerGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\xc7\x01\n" +
@@ -12583,7 +12686,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rSeekPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x124\n" +
 	"\x05start\x18\x02 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01B\b\n" +
-	"\x06_start\"\x84\x02\n" +
+	"\x06_start\"\xc6\x02\n" +
 	"\vSeekRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
@@ -12591,11 +12694,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05start\x18\x04 \x01(\v2\x19.quorumq.v1.StartPositionH\x01R\x05start\x88\x01\x01\x129\n" +
 	"\n" +
 	"partitions\x18\x05 \x03(\v2\x19.quorumq.v1.SeekPartitionR\n" +
-	"partitionsB\x12\n" +
+	"partitions\x12&\n" +
+	"\x0fallow_data_loss\x18\x06 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\a \x01(\fR\aconsentB\x12\n" +
 	"\x10_subscription_idB\b\n" +
 	"\x06_start\"K\n" +
 	"\fSeekResponse\x12;\n" +
-	"\tpositions\x18\x01 \x03(\v2\x1d.quorumq.v1.PartitionPositionR\tpositions\"\xcf\x01\n" +
+	"\tpositions\x18\x01 \x03(\v2\x1d.quorumq.v1.PartitionPositionR\tpositions\"\xe9\x01\n" +
 	"\fPurgeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
@@ -12603,7 +12708,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x04 \x03(\rR\n" +
 	"partitions\x12#\n" +
-	"\rkeep_sessions\x18\x05 \x01(\bR\fkeepSessionsB\x12\n" +
+	"\rkeep_sessions\x18\x05 \x01(\bR\fkeepSessions\x12\x18\n" +
+	"\aconsent\x18\x06 \x01(\fR\aconsentB\x12\n" +
 	"\x10_subscription_id\"R\n" +
 	"\rPurgeResponse\x12%\n" +
 	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\x12\x1a\n" +
@@ -12652,14 +12758,15 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"F\n" +
 	"\x0eRecordToCancel\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\x97\x02\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\xb1\x02\n" +
 	"\x14CancelRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
 	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01\x124\n" +
 	"\arecords\x18\x04 \x03(\v2\x1a.quorumq.v1.RecordToCancelR\arecords\x12\x1b\n" +
 	"\tdedup_ids\x18\x05 \x03(\tR\bdedupIds\x120\n" +
-	"\x14waiting_dead_letters\x18\x06 \x01(\bR\x12waitingDeadLettersB\x12\n" +
+	"\x14waiting_dead_letters\x18\x06 \x01(\bR\x12waitingDeadLetters\x12\x18\n" +
+	"\aconsent\x18\a \x01(\fR\aconsentB\x12\n" +
 	"\x10_subscription_id\"\xbb\x01\n" +
 	"\fCancelResult\x12!\n" +
 	"\tpartition\x18\x01 \x01(\rH\x00R\tpartition\x88\x01\x01\x12\x1b\n" +
@@ -12672,7 +12779,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15CancelRecordsResponse\x122\n" +
 	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.CancelResultR\aresults\x124\n" +
 	"\x16discarded_dead_letters\x18\x02 \x01(\x04R\x14discardedDeadLetters\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xaf\x05\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xc9\x05\n" +
 	"\x0eRedriveRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12!\n" +
 	"\fsource_topic\x18\x02 \x01(\tR\vsourceTopic\x12/\n" +
@@ -12690,7 +12797,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fsubscription\x18\f \x01(\tR\fsubscription\x12+\n" +
 	"\x11destination_topic\x18\r \x01(\tR\x10destinationTopic\x129\n" +
 	"\x18destination_subscription\x18\x0e \x01(\tR\x17destinationSubscription\x12%\n" +
-	"\x0eallowed_topics\x18\x0f \x03(\tR\rallowedTopicsB\x19\n" +
+	"\x0eallowed_topics\x18\x0f \x03(\tR\rallowedTopics\x12\x18\n" +
+	"\aconsent\x18\x10 \x01(\fR\aconsentB\x19\n" +
 	"\x17_source_subscription_idB\x06\n" +
 	"\x04_keyB\f\n" +
 	"\n" +

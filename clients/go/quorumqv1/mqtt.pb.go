@@ -517,6 +517,7 @@ type DeleteMqttSessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	ClientId      string                 `protobuf:"bytes,2,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,3,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -563,6 +564,13 @@ func (x *DeleteMqttSessionRequest) GetClientId() string {
 		return x.ClientId
 	}
 	return ""
+}
+
+func (x *DeleteMqttSessionRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeleteMqttSessionResponse struct {
@@ -1444,10 +1452,11 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\"P\n" +
 	"\x1bDescribeMqttSessionResponse\x121\n" +
-	"\asession\x18\x01 \x01(\v2\x17.quorumq.v1.MqttSessionR\asession\"U\n" +
+	"\asession\x18\x01 \x01(\v2\x17.quorumq.v1.MqttSessionR\asession\"o\n" +
 	"\x18DeleteMqttSessionRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x1b\n" +
-	"\tclient_id\x18\x02 \x01(\tR\bclientId\"5\n" +
+	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x18\n" +
+	"\aconsent\x18\x03 \x01(\fR\aconsent\"5\n" +
 	"\x19DeleteMqttSessionResponse\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\"\xf3\x01\n" +
 	"\x0fRetainedMessage\x12\x14\n" +

@@ -603,6 +603,8 @@ type ResourceImpact struct {
 	IsIncomplete         bool                   `protobuf:"varint,9,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
 	IsPartial            bool                   `protobuf:"varint,10,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	IsUpperBound         bool                   `protobuf:"varint,11,opt,name=is_upper_bound,json=isUpperBound,proto3" json:"is_upper_bound,omitempty"`
+	HeldMessages         uint64                 `protobuf:"varint,12,opt,name=held_messages,json=heldMessages,proto3" json:"held_messages,omitempty"`
+	StrandedMessages     uint64                 `protobuf:"varint,13,opt,name=stranded_messages,json=strandedMessages,proto3" json:"stranded_messages,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -714,6 +716,20 @@ func (x *ResourceImpact) GetIsUpperBound() bool {
 	return false
 }
 
+func (x *ResourceImpact) GetHeldMessages() uint64 {
+	if x != nil {
+		return x.HeldMessages
+	}
+	return 0
+}
+
+func (x *ResourceImpact) GetStrandedMessages() uint64 {
+	if x != nil {
+		return x.StrandedMessages
+	}
+	return 0
+}
+
 type PolicyImpact struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	ChangedQueues        uint32                 `protobuf:"varint,1,opt,name=changed_queues,json=changedQueues,proto3" json:"changed_queues,omitempty"`
@@ -728,6 +744,9 @@ type PolicyImpact struct {
 	Resources            []*ResourceImpact      `protobuf:"bytes,10,rep,name=resources,proto3" json:"resources,omitempty"`
 	Warnings             []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	UnexaminedResources  uint32                 `protobuf:"varint,12,opt,name=unexamined_resources,json=unexaminedResources,proto3" json:"unexamined_resources,omitempty"`
+	HeldMessages         uint64                 `protobuf:"varint,13,opt,name=held_messages,json=heldMessages,proto3" json:"held_messages,omitempty"`
+	Consent              []byte                 `protobuf:"bytes,14,opt,name=consent,proto3" json:"consent,omitempty"`
+	UnlimitedConsent     []byte                 `protobuf:"bytes,15,opt,name=unlimited_consent,json=unlimitedConsent,proto3" json:"unlimited_consent,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -846,11 +865,33 @@ func (x *PolicyImpact) GetUnexaminedResources() uint32 {
 	return 0
 }
 
+func (x *PolicyImpact) GetHeldMessages() uint64 {
+	if x != nil {
+		return x.HeldMessages
+	}
+	return 0
+}
+
+func (x *PolicyImpact) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
+func (x *PolicyImpact) GetUnlimitedConsent() []byte {
+	if x != nil {
+		return x.UnlimitedConsent
+	}
+	return nil
+}
+
 type SetPolicyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	ValidateOnly  bool                   `protobuf:"varint,2,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	AllowDataLoss bool                   `protobuf:"varint,3,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,4,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -904,6 +945,13 @@ func (x *SetPolicyRequest) GetAllowDataLoss() bool {
 		return x.AllowDataLoss
 	}
 	return false
+}
+
+func (x *SetPolicyRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type SetPolicyResponse struct {
@@ -973,6 +1021,7 @@ type DeletePolicyRequest struct {
 	IsOperator    bool                   `protobuf:"varint,3,opt,name=is_operator,json=isOperator,proto3" json:"is_operator,omitempty"`
 	ValidateOnly  bool                   `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	AllowDataLoss bool                   `protobuf:"varint,5,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,6,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1040,6 +1089,13 @@ func (x *DeletePolicyRequest) GetAllowDataLoss() bool {
 		return x.AllowDataLoss
 	}
 	return false
+}
+
+func (x *DeletePolicyRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeletePolicyResponse struct {
@@ -1530,12 +1586,282 @@ func (x *PreviewAlterationResponse) GetImpact() *PolicyImpact {
 	return nil
 }
 
+type PreviewRemovalRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Removal:
+	//
+	//	*PreviewRemovalRequest_Seek
+	//	*PreviewRemovalRequest_Purge
+	//	*PreviewRemovalRequest_PurgeQueue
+	//	*PreviewRemovalRequest_DeleteQueue
+	//	*PreviewRemovalRequest_DeleteTopic
+	//	*PreviewRemovalRequest_DeleteSubscription
+	//	*PreviewRemovalRequest_DeleteRecords
+	//	*PreviewRemovalRequest_DeleteConsumerGroup
+	//	*PreviewRemovalRequest_DeleteMqttSession
+	//	*PreviewRemovalRequest_CancelRecords
+	//	*PreviewRemovalRequest_Redrive
+	Removal       isPreviewRemovalRequest_Removal `protobuf_oneof:"removal"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewRemovalRequest) Reset() {
+	*x = PreviewRemovalRequest{}
+	mi := &file_quorumq_v1_policies_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewRemovalRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewRemovalRequest) ProtoMessage() {}
+
+func (x *PreviewRemovalRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_policies_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewRemovalRequest.ProtoReflect.Descriptor instead.
+func (*PreviewRemovalRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *PreviewRemovalRequest) GetRemoval() isPreviewRemovalRequest_Removal {
+	if x != nil {
+		return x.Removal
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetSeek() *SeekRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_Seek); ok {
+			return x.Seek
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetPurge() *PurgeRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_Purge); ok {
+			return x.Purge
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetPurgeQueue() *PurgeQueueRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_PurgeQueue); ok {
+			return x.PurgeQueue
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteQueue() *DeleteQueueRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteQueue); ok {
+			return x.DeleteQueue
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteTopic() *DeleteTopicRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteTopic); ok {
+			return x.DeleteTopic
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteSubscription() *DeleteSubscriptionRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteSubscription); ok {
+			return x.DeleteSubscription
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteRecords() *DeleteRecordsRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteRecords); ok {
+			return x.DeleteRecords
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteConsumerGroup() *DeleteConsumerGroupRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteConsumerGroup); ok {
+			return x.DeleteConsumerGroup
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteMqttSession() *DeleteMqttSessionRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteMqttSession); ok {
+			return x.DeleteMqttSession
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetCancelRecords() *CancelRecordsRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_CancelRecords); ok {
+			return x.CancelRecords
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetRedrive() *RedriveRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_Redrive); ok {
+			return x.Redrive
+		}
+	}
+	return nil
+}
+
+type isPreviewRemovalRequest_Removal interface {
+	isPreviewRemovalRequest_Removal()
+}
+
+type PreviewRemovalRequest_Seek struct {
+	Seek *SeekRequest `protobuf:"bytes,1,opt,name=seek,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_Purge struct {
+	Purge *PurgeRequest `protobuf:"bytes,2,opt,name=purge,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_PurgeQueue struct {
+	PurgeQueue *PurgeQueueRequest `protobuf:"bytes,3,opt,name=purge_queue,json=purgeQueue,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteQueue struct {
+	DeleteQueue *DeleteQueueRequest `protobuf:"bytes,4,opt,name=delete_queue,json=deleteQueue,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteTopic struct {
+	DeleteTopic *DeleteTopicRequest `protobuf:"bytes,5,opt,name=delete_topic,json=deleteTopic,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteSubscription struct {
+	DeleteSubscription *DeleteSubscriptionRequest `protobuf:"bytes,6,opt,name=delete_subscription,json=deleteSubscription,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteRecords struct {
+	DeleteRecords *DeleteRecordsRequest `protobuf:"bytes,7,opt,name=delete_records,json=deleteRecords,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteConsumerGroup struct {
+	DeleteConsumerGroup *DeleteConsumerGroupRequest `protobuf:"bytes,8,opt,name=delete_consumer_group,json=deleteConsumerGroup,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteMqttSession struct {
+	DeleteMqttSession *DeleteMqttSessionRequest `protobuf:"bytes,9,opt,name=delete_mqtt_session,json=deleteMqttSession,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_CancelRecords struct {
+	CancelRecords *CancelRecordsRequest `protobuf:"bytes,10,opt,name=cancel_records,json=cancelRecords,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_Redrive struct {
+	Redrive *RedriveRequest `protobuf:"bytes,11,opt,name=redrive,proto3,oneof"`
+}
+
+func (*PreviewRemovalRequest_Seek) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_Purge) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_PurgeQueue) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteQueue) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteTopic) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteSubscription) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteRecords) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteConsumerGroup) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteMqttSession) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_CancelRecords) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_Redrive) isPreviewRemovalRequest_Removal() {}
+
+type PreviewRemovalResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Impact        *PolicyImpact          `protobuf:"bytes,1,opt,name=impact,proto3" json:"impact,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewRemovalResponse) Reset() {
+	*x = PreviewRemovalResponse{}
+	mi := &file_quorumq_v1_policies_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewRemovalResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewRemovalResponse) ProtoMessage() {}
+
+func (x *PreviewRemovalResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_policies_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewRemovalResponse.ProtoReflect.Descriptor instead.
+func (*PreviewRemovalResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_policies_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *PreviewRemovalResponse) GetImpact() *PolicyImpact {
+	if x != nil {
+		return x.Impact
+	}
+	return nil
+}
+
 var File_quorumq_v1_policies_proto protoreflect.FileDescriptor
 
 const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"\x19quorumq/v1/policies.proto\x12\n" +
-	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x17quorumq/v1/queues.proto\"\xde\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x15quorumq/v1/mqtt.proto\x1a\x17quorumq/v1/queues.proto\"\xde\n" +
 	"\n" +
 	"\x0ePolicySettings\x12)\n" +
 	"\x0emessage_ttl_ms\x18\x01 \x01(\x03H\x00R\fmessageTtlMs\x88\x01\x01\x12\"\n" +
@@ -1603,7 +1929,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\apattern\x18\x04 \x01(\tR\apattern\x12\x1a\n" +
 	"\bpriority\x18\x05 \x01(\x05R\bpriority\x12%\n" +
 	"\x0eresource_kinds\x18\x06 \x03(\tR\rresourceKindsB\x11\n" +
-	"\x0f_message_ttl_ms\"\x86\x03\n" +
+	"\x0f_message_ttl_ms\"\xd8\x03\n" +
 	"\x0eResourceImpact\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\"\n" +
@@ -1617,7 +1943,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"is_partial\x18\n" +
 	" \x01(\bR\tisPartial\x12$\n" +
-	"\x0eis_upper_bound\x18\v \x01(\bR\fisUpperBound\"\x9c\x04\n" +
+	"\x0eis_upper_bound\x18\v \x01(\bR\fisUpperBound\x12#\n" +
+	"\rheld_messages\x18\f \x01(\x04R\fheldMessages\x12+\n" +
+	"\x11stranded_messages\x18\r \x01(\x04R\x10strandedMessages\"\x88\x05\n" +
 	"\fPolicyImpact\x12%\n" +
 	"\x0echanged_queues\x18\x01 \x01(\rR\rchangedQueues\x12%\n" +
 	"\x0echanged_topics\x18\x02 \x01(\rR\rchangedTopics\x12+\n" +
@@ -1631,23 +1959,28 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\tresources\x18\n" +
 	" \x03(\v2\x1a.quorumq.v1.ResourceImpactR\tresources\x12\x1a\n" +
 	"\bwarnings\x18\v \x03(\tR\bwarnings\x121\n" +
-	"\x14unexamined_resources\x18\f \x01(\rR\x13unexaminedResources\"\x8b\x01\n" +
+	"\x14unexamined_resources\x18\f \x01(\rR\x13unexaminedResources\x12#\n" +
+	"\rheld_messages\x18\r \x01(\x04R\fheldMessages\x12\x18\n" +
+	"\aconsent\x18\x0e \x01(\fR\aconsent\x12+\n" +
+	"\x11unlimited_consent\x18\x0f \x01(\fR\x10unlimitedConsent\"\xa5\x01\n" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.quorumq.v1.PolicyR\x06policy\x12#\n" +
 	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\x12&\n" +
-	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\"\x9b\x01\n" +
+	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\x04 \x01(\fR\aconsent\"\x9b\x01\n" +
 	"\x11SetPolicyResponse\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.quorumq.v1.PolicyR\x06policy\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x125\n" +
 	"\x06impact\x18\x03 \x01(\v2\x18.quorumq.v1.PolicyImpactH\x00R\x06impact\x88\x01\x01B\t\n" +
-	"\a_impact\"\xb5\x01\n" +
+	"\a_impact\"\xcf\x01\n" +
 	"\x13DeletePolicyRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1f\n" +
 	"\vis_operator\x18\x03 \x01(\bR\n" +
 	"isOperator\x12#\n" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12&\n" +
-	"\x0fallow_data_loss\x18\x05 \x01(\bR\rallowDataLoss\"r\n" +
+	"\x0fallow_data_loss\x18\x05 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\x06 \x01(\fR\aconsent\"r\n" +
 	"\x14DeletePolicyResponse\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\x125\n" +
 	"\x06impact\x18\x02 \x01(\v2\x18.quorumq.v1.PolicyImpactH\x00R\x06impact\x88\x01\x01B\t\n" +
@@ -1685,6 +2018,23 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"alteration\"M\n" +
 	"\x19PreviewAlterationResponse\x120\n" +
+	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact\"\xad\x06\n" +
+	"\x15PreviewRemovalRequest\x12-\n" +
+	"\x04seek\x18\x01 \x01(\v2\x17.quorumq.v1.SeekRequestH\x00R\x04seek\x120\n" +
+	"\x05purge\x18\x02 \x01(\v2\x18.quorumq.v1.PurgeRequestH\x00R\x05purge\x12@\n" +
+	"\vpurge_queue\x18\x03 \x01(\v2\x1d.quorumq.v1.PurgeQueueRequestH\x00R\n" +
+	"purgeQueue\x12C\n" +
+	"\fdelete_queue\x18\x04 \x01(\v2\x1e.quorumq.v1.DeleteQueueRequestH\x00R\vdeleteQueue\x12C\n" +
+	"\fdelete_topic\x18\x05 \x01(\v2\x1e.quorumq.v1.DeleteTopicRequestH\x00R\vdeleteTopic\x12X\n" +
+	"\x13delete_subscription\x18\x06 \x01(\v2%.quorumq.v1.DeleteSubscriptionRequestH\x00R\x12deleteSubscription\x12I\n" +
+	"\x0edelete_records\x18\a \x01(\v2 .quorumq.v1.DeleteRecordsRequestH\x00R\rdeleteRecords\x12\\\n" +
+	"\x15delete_consumer_group\x18\b \x01(\v2&.quorumq.v1.DeleteConsumerGroupRequestH\x00R\x13deleteConsumerGroup\x12V\n" +
+	"\x13delete_mqtt_session\x18\t \x01(\v2$.quorumq.v1.DeleteMqttSessionRequestH\x00R\x11deleteMqttSession\x12I\n" +
+	"\x0ecancel_records\x18\n" +
+	" \x01(\v2 .quorumq.v1.CancelRecordsRequestH\x00R\rcancelRecords\x126\n" +
+	"\aredrive\x18\v \x01(\v2\x1a.quorumq.v1.RedriveRequestH\x00R\aredriveB\t\n" +
+	"\aremoval\"J\n" +
+	"\x16PreviewRemovalResponse\x120\n" +
 	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact*\xd8\x01\n" +
 	"\fPolicyTarget\x12\x1d\n" +
 	"\x19POLICY_TARGET_UNSPECIFIED\x10\x00\x12\x15\n" +
@@ -1727,7 +2077,7 @@ func file_quorumq_v1_policies_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_policies_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_quorumq_v1_policies_proto_goTypes = []any{
 	(PolicyTarget)(0),                    // 0: quorumq.v1.PolicyTarget
 	(PolicyMatching)(0),                  // 1: quorumq.v1.PolicyMatching
@@ -1747,17 +2097,30 @@ var file_quorumq_v1_policies_proto_goTypes = []any{
 	(*GetEffectiveSettingsResponse)(nil), // 15: quorumq.v1.GetEffectiveSettingsResponse
 	(*PreviewAlterationRequest)(nil),     // 16: quorumq.v1.PreviewAlterationRequest
 	(*PreviewAlterationResponse)(nil),    // 17: quorumq.v1.PreviewAlterationResponse
-	nil,                                  // 18: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	(QueueOverflow)(0),                   // 19: quorumq.v1.QueueOverflow
-	(Placement)(0),                       // 20: quorumq.v1.Placement
-	(DeadLetterStrategy)(0),              // 21: quorumq.v1.DeadLetterStrategy
-	(*AlterTopicRequest)(nil),            // 22: quorumq.v1.AlterTopicRequest
-	(*AlterSubscriptionRequest)(nil),     // 23: quorumq.v1.AlterSubscriptionRequest
+	(*PreviewRemovalRequest)(nil),        // 18: quorumq.v1.PreviewRemovalRequest
+	(*PreviewRemovalResponse)(nil),       // 19: quorumq.v1.PreviewRemovalResponse
+	nil,                                  // 20: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	(QueueOverflow)(0),                   // 21: quorumq.v1.QueueOverflow
+	(Placement)(0),                       // 22: quorumq.v1.Placement
+	(DeadLetterStrategy)(0),              // 23: quorumq.v1.DeadLetterStrategy
+	(*AlterTopicRequest)(nil),            // 24: quorumq.v1.AlterTopicRequest
+	(*AlterSubscriptionRequest)(nil),     // 25: quorumq.v1.AlterSubscriptionRequest
+	(*SeekRequest)(nil),                  // 26: quorumq.v1.SeekRequest
+	(*PurgeRequest)(nil),                 // 27: quorumq.v1.PurgeRequest
+	(*PurgeQueueRequest)(nil),            // 28: quorumq.v1.PurgeQueueRequest
+	(*DeleteQueueRequest)(nil),           // 29: quorumq.v1.DeleteQueueRequest
+	(*DeleteTopicRequest)(nil),           // 30: quorumq.v1.DeleteTopicRequest
+	(*DeleteSubscriptionRequest)(nil),    // 31: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteRecordsRequest)(nil),         // 32: quorumq.v1.DeleteRecordsRequest
+	(*DeleteConsumerGroupRequest)(nil),   // 33: quorumq.v1.DeleteConsumerGroupRequest
+	(*DeleteMqttSessionRequest)(nil),     // 34: quorumq.v1.DeleteMqttSessionRequest
+	(*CancelRecordsRequest)(nil),         // 35: quorumq.v1.CancelRecordsRequest
+	(*RedriveRequest)(nil),               // 36: quorumq.v1.RedriveRequest
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
-	19, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
-	20, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
-	21, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
+	21, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
+	22, // 1: quorumq.v1.PolicySettings.placement:type_name -> quorumq.v1.Placement
+	23, // 2: quorumq.v1.PolicySettings.dead_letter_strategy:type_name -> quorumq.v1.DeadLetterStrategy
 	0,  // 3: quorumq.v1.Policy.target:type_name -> quorumq.v1.PolicyTarget
 	3,  // 4: quorumq.v1.Policy.settings:type_name -> quorumq.v1.PolicySettings
 	1,  // 5: quorumq.v1.Policy.matching:type_name -> quorumq.v1.PolicyMatching
@@ -1769,26 +2132,38 @@ var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	7,  // 11: quorumq.v1.DeletePolicyResponse.impact:type_name -> quorumq.v1.PolicyImpact
 	4,  // 12: quorumq.v1.ListPoliciesResponse.policies:type_name -> quorumq.v1.Policy
 	3,  // 13: quorumq.v1.GetEffectiveSettingsResponse.settings:type_name -> quorumq.v1.PolicySettings
-	18, // 14: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	22, // 15: quorumq.v1.PreviewAlterationRequest.topic:type_name -> quorumq.v1.AlterTopicRequest
-	23, // 16: quorumq.v1.PreviewAlterationRequest.subscription:type_name -> quorumq.v1.AlterSubscriptionRequest
+	20, // 14: quorumq.v1.GetEffectiveSettingsResponse.sources:type_name -> quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	24, // 15: quorumq.v1.PreviewAlterationRequest.topic:type_name -> quorumq.v1.AlterTopicRequest
+	25, // 16: quorumq.v1.PreviewAlterationRequest.subscription:type_name -> quorumq.v1.AlterSubscriptionRequest
 	7,  // 17: quorumq.v1.PreviewAlterationResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	2,  // 18: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	8,  // 19: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	10, // 20: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	12, // 21: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	14, // 22: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	16, // 23: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
-	9,  // 24: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	11, // 25: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	13, // 26: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	15, // 27: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	17, // 28: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
-	24, // [24:29] is the sub-list for method output_type
-	19, // [19:24] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	26, // 18: quorumq.v1.PreviewRemovalRequest.seek:type_name -> quorumq.v1.SeekRequest
+	27, // 19: quorumq.v1.PreviewRemovalRequest.purge:type_name -> quorumq.v1.PurgeRequest
+	28, // 20: quorumq.v1.PreviewRemovalRequest.purge_queue:type_name -> quorumq.v1.PurgeQueueRequest
+	29, // 21: quorumq.v1.PreviewRemovalRequest.delete_queue:type_name -> quorumq.v1.DeleteQueueRequest
+	30, // 22: quorumq.v1.PreviewRemovalRequest.delete_topic:type_name -> quorumq.v1.DeleteTopicRequest
+	31, // 23: quorumq.v1.PreviewRemovalRequest.delete_subscription:type_name -> quorumq.v1.DeleteSubscriptionRequest
+	32, // 24: quorumq.v1.PreviewRemovalRequest.delete_records:type_name -> quorumq.v1.DeleteRecordsRequest
+	33, // 25: quorumq.v1.PreviewRemovalRequest.delete_consumer_group:type_name -> quorumq.v1.DeleteConsumerGroupRequest
+	34, // 26: quorumq.v1.PreviewRemovalRequest.delete_mqtt_session:type_name -> quorumq.v1.DeleteMqttSessionRequest
+	35, // 27: quorumq.v1.PreviewRemovalRequest.cancel_records:type_name -> quorumq.v1.CancelRecordsRequest
+	36, // 28: quorumq.v1.PreviewRemovalRequest.redrive:type_name -> quorumq.v1.RedriveRequest
+	7,  // 29: quorumq.v1.PreviewRemovalResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	2,  // 30: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	8,  // 31: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	10, // 32: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	12, // 33: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	14, // 34: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	16, // 35: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
+	9,  // 36: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	11, // 37: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	13, // 38: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	15, // 39: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	17, // 40: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
+	36, // [36:41] is the sub-list for method output_type
+	31, // [31:36] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -1797,6 +2172,7 @@ func file_quorumq_v1_policies_proto_init() {
 		return
 	}
 	file_quorumq_v1_admin_proto_init()
+	file_quorumq_v1_mqtt_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_policies_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_policies_proto_msgTypes[2].OneofWrappers = []any{}
@@ -1811,13 +2187,26 @@ func file_quorumq_v1_policies_proto_init() {
 		(*PreviewAlterationRequest_Topic)(nil),
 		(*PreviewAlterationRequest_Subscription)(nil),
 	}
+	file_quorumq_v1_policies_proto_msgTypes[15].OneofWrappers = []any{
+		(*PreviewRemovalRequest_Seek)(nil),
+		(*PreviewRemovalRequest_Purge)(nil),
+		(*PreviewRemovalRequest_PurgeQueue)(nil),
+		(*PreviewRemovalRequest_DeleteQueue)(nil),
+		(*PreviewRemovalRequest_DeleteTopic)(nil),
+		(*PreviewRemovalRequest_DeleteSubscription)(nil),
+		(*PreviewRemovalRequest_DeleteRecords)(nil),
+		(*PreviewRemovalRequest_DeleteConsumerGroup)(nil),
+		(*PreviewRemovalRequest_DeleteMqttSession)(nil),
+		(*PreviewRemovalRequest_CancelRecords)(nil),
+		(*PreviewRemovalRequest_Redrive)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_policies_proto_rawDesc), len(file_quorumq_v1_policies_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1367,6 +1367,8 @@ type DeclareQueueRequest struct {
 	ReplicationFactor *uint32                `protobuf:"varint,6,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	Shared            *bool                  `protobuf:"varint,7,opt,name=shared,proto3,oneof" json:"shared,omitempty"`
 	PrefersShared     bool                   `protobuf:"varint,8,opt,name=prefers_shared,json=prefersShared,proto3" json:"prefers_shared,omitempty"`
+	AllowDataLoss     bool                   `protobuf:"varint,9,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent           []byte                 `protobuf:"bytes,10,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -1455,6 +1457,20 @@ func (x *DeclareQueueRequest) GetPrefersShared() bool {
 		return x.PrefersShared
 	}
 	return false
+}
+
+func (x *DeclareQueueRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *DeclareQueueRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeclareQueueResponse struct {
@@ -1780,6 +1796,7 @@ type DeleteQueueRequest struct {
 	IfUnused      bool                   `protobuf:"varint,3,opt,name=if_unused,json=ifUnused,proto3" json:"if_unused,omitempty"`
 	IfEmpty       bool                   `protobuf:"varint,4,opt,name=if_empty,json=ifEmpty,proto3" json:"if_empty,omitempty"`
 	Force         bool                   `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,6,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1849,6 +1866,13 @@ func (x *DeleteQueueRequest) GetForce() bool {
 	return false
 }
 
+func (x *DeleteQueueRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
 type DeleteQueueResponse struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Existed         bool                   `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
@@ -1906,6 +1930,7 @@ type PurgeQueueRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,4,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1959,6 +1984,13 @@ func (x *PurgeQueueRequest) GetForce() bool {
 		return x.Force
 	}
 	return false
+}
+
+func (x *PurgeQueueRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type PurgeQueueResponse struct {
@@ -2169,7 +2201,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\fMessageMeter\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
 	"\n" +
-	"per_second\x18\x02 \x01(\x01R\tperSecond\"\x87\x03\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xc9\x03\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -2180,7 +2212,10 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"partitions\x88\x01\x01\x122\n" +
 	"\x12replication_factor\x18\x06 \x01(\rH\x02R\x11replicationFactor\x88\x01\x01\x12\x1b\n" +
 	"\x06shared\x18\a \x01(\bH\x03R\x06shared\x88\x01\x01\x12%\n" +
-	"\x0eprefers_shared\x18\b \x01(\bR\rprefersSharedB\t\n" +
+	"\x0eprefers_shared\x18\b \x01(\bR\rprefersShared\x12&\n" +
+	"\x0fallow_data_loss\x18\t \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\n" +
+	" \x01(\fR\aconsentB\t\n" +
 	"\a_policyB\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\t\n" +
@@ -2208,20 +2243,22 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x05order\x18\t \x01(\x0e2\x15.quorumq.v1.ListOrderR\x05order\"k\n" +
 	"\x12ListQueuesResponse\x12-\n" +
 	"\x06queues\x18\x01 \x03(\v2\x15.quorumq.v1.QueueInfoR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x94\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xae\x01\n" +
 	"\x12DeleteQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1b\n" +
 	"\tif_unused\x18\x03 \x01(\bR\bifUnused\x12\x19\n" +
 	"\bif_empty\x18\x04 \x01(\bR\aifEmpty\x12\x14\n" +
-	"\x05force\x18\x05 \x01(\bR\x05force\"Z\n" +
+	"\x05force\x18\x05 \x01(\bR\x05force\x12\x18\n" +
+	"\aconsent\x18\x06 \x01(\fR\aconsent\"Z\n" +
 	"\x13DeleteQueueResponse\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\x12)\n" +
-	"\x10deleted_messages\x18\x02 \x01(\x04R\x0fdeletedMessages\"[\n" +
+	"\x10deleted_messages\x18\x02 \x01(\x04R\x0fdeletedMessages\"u\n" +
 	"\x11PurgeQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\"Y\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\x12\x18\n" +
+	"\aconsent\x18\x04 \x01(\fR\aconsent\"Y\n" +
 	"\x12PurgeQueueResponse\x12'\n" +
 	"\x0fpurged_messages\x18\x01 \x01(\x04R\x0epurgedMessages\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings*\x97\x01\n" +
