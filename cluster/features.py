@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 29
+MACHINE_VERSION: Final = 30
 
 # The oldest version that this software serves, and the release that introduced it. Older data is
 # raised to it first. Rolling upgrades and mirrors work only from this version on.
@@ -116,3 +116,5 @@ REFUSED_ROWS: Final = 27  # A mirror does not follow a move for which its cluste
 DATES_AHEAD: Final = 28  # Records are dated by a forward jump that the cluster still ignores.
 SNS: Final = 28  # A binding can outlive its queue, and exchanges and bindings can be changed.
 KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.
+
+CONSENT: Final = 30  # A purge ends where its preview has, and a move can empty a single queue.
