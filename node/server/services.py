@@ -545,7 +545,12 @@ class Services:
         keyring = (lambda: encryption.keyring) if encryption else None
         self._audit = AuditLog(options.audit_file, node_id, keyring)
         authenticator = Authenticator(
-            access, options, wall_ms=self._wall_ms, tasks=self._tasks, counters=self._counters
+            access,
+            options,
+            cluster=cluster,
+            wall_ms=self._wall_ms,
+            tasks=self._tasks,
+            counters=self._counters,
         )
         self.warnings.register(authenticator.warnings)
         self._admission = admission = Admission(

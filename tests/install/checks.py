@@ -21,6 +21,8 @@ import importlib, importlib.util, pkgutil
 EXTRAS = {
     "node.store.objects.s3": "boto3",
     "node.api.auth.providers.ldap": "sansldap",
+    "node.api.auth.providers.ldap_account": "sansldap",
+    "node.api.auth.providers.ldap_binds": "sansldap",
     "node.api.auth.providers.ldap_connection": "sansldap",
     "node.protocols.sources.drains.sqs": "botocore",
     **{

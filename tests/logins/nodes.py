@@ -1,12 +1,18 @@
 """Runs real nodes that ask both a slapd and an HTTP service."""
 
-from contextlib import asynccontextmanager
+import asyncio
+from base64 import b64encode
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import NamedTuple
 
+import grpc
 import pytest_asyncio
 
 import quorumq
 from node.local_cluster import LocalCluster
+from quorumq.v1.security_pb2 import WhoAmIRequest
+from quorumq.v1.security_pb2_grpc import SecurityServiceStub
+from tests.integration.watching import until_none
 from tests.logins import slapd, user_service
 
 ROOT_TOKEN = "r" * 32
@@ -59,6 +65,35 @@ async def external_logins(folder, nodes=1, *, recheck_ms=300_000, **options):
             for provider in ACCOUNTS:
                 await root.security.grant(f"group:{provider}:writers", "admin", cluster=True)
             yield ExternalLogins(cluster, directory, service, root, settings)
+
+
+@asynccontextmanager
+async def identities(cluster, name, password):
+    """Yields a function that asks all nodes at once, each on a connection that stays open.
+
+    It returns the account's groups for each node, or the reason of its refusal.
+    """
+
+    async def ask(stub):
+        try:
+            return list((await stub.WhoAmI(WhoAmIRequest(), metadata=login)).groups)
+        except grpc.aio.AioRpcError as error:
+            return error.code().name
+
+    login = [("authorization", f"Basic {b64encode(f'{name}:{password}'.encode()).decode()}")]
+    async with AsyncExitStack() as stack:
+        channels = (
+            grpc.aio.insecure_channel(one.client_endpoint) for one in cluster.nodes.values()
+        )
+        stubs = [SecurityServiceStub(await stack.enter_async_context(one)) for one in channels]
+        yield lambda: asyncio.gather(*map(ask, stubs))
+
+
+async def until_all_see(ask, expected):
+    async def others():
+        return [one for one in await ask() if one != expected]
+
+    await until_none(others)
 
 
 def logins_fixture(nodes=1, **options):

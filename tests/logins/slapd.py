@@ -5,15 +5,18 @@
     ou=groups   writers (in staff), staff (in writers, which makes a cycle), `a,b`
 
 Every account has the password PASSWORD. As in Active Directory, a bind with an empty password
-succeeds as an anonymous one.
+succeeds as an anonymous one. With `has_policy`, three failed binds lock an account for good.
 """
 
 import asyncio
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 from contextlib import asynccontextmanager
+
+import sansldap
 
 from bench.compare.install import install_once
 from node.local_node import free_ports
@@ -42,6 +45,7 @@ include {files}/etc/ldap/schema/core.schema
 include {files}/etc/ldap/schema/cosine.schema
 modulepath {files}/usr/lib/ldap
 moduleload back_mdb
+moduleload ppolicy
 allow bind_anon_dn
 TLSCertificateFile {certificate}
 TLSCertificateKeyFile {key}
@@ -49,9 +53,16 @@ database mdb
 suffix "{suffix}"
 directory {folder}/data
 dbnosync
-access to attrs=userPassword by * auth
+access to attrs=userPassword by self write by * auth
 access to * by users read by * auth
+{overlay}
 """
+_POLICY = f"""
+rootdn "cn=root,{SUFFIX}"
+overlay ppolicy
+ppolicy_default "cn=policy,{SUFFIX}"
+"""
+_PASSWORD_MODIFY = "1.3.6.1.4.1.4203.1.11.1"  # RFC 3062
 
 
 def _entry(dn, **attributes):
@@ -83,6 +94,14 @@ def _content(*, is_alice_writer, is_alice_disabled):
                 cn="quorumq",
                 userPassword=SERVICE_PASSWORD,
             ),
+            _entry(
+                f"cn=policy,{SUFFIX}",
+                objectClass=["organizationalRole", "pwdPolicy"],
+                cn="policy",
+                pwdAttribute="2.5.4.35",
+                pwdLockout="TRUE",
+                pwdMaxFailure="3",
+            ),
             _account("uid=alice", "alice", description="disabled" if is_alice_disabled else []),
             _account("uid=bob", "bob"),
             _account(r"uid=o\,dd*(one)", ODD_NAME),
@@ -99,7 +118,7 @@ def _content(*, is_alice_writer, is_alice_disabled):
 class Slapd:
     """Listens at `url` and `ldaps_url`, with a certificate for `localhost` from `authority`."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, has_policy):
         self._folder = folder
         self._process = None
         self.port, tls_port = free_ports(2)
@@ -111,7 +130,12 @@ class Slapd:
         self._config = folder / "slapd.conf"
         self._config.write_text(
             _CONFIG.format(
-                files=_FILES, folder=folder, suffix=SUFFIX, certificate=certificate, key=key
+                files=_FILES,
+                folder=folder,
+                suffix=SUFFIX,
+                certificate=certificate,
+                key=key,
+                overlay=_POLICY * has_policy,
             )
         )
         (folder / "data").mkdir()
@@ -147,6 +171,21 @@ class Slapd:
             assert self._process.poll() is None, "slapd has ended"
             await asyncio.sleep(0.02)
 
+    def change_password(self, dn, old, new):
+        client = sansldap.LDAPClient()
+        with socket.create_connection(("127.0.0.1", self.port)) as connection:
+
+            def finish():
+                connection.sendall(client.data_to_send())
+                (response,) = client.receive(connection.recv(4_096))
+                assert response.result.result_code.value == 0, response
+
+            client.bind_simple(dn, old)
+            finish()
+            field = bytes([0x82, len(new.encode())]) + new.encode()
+            client.extended_request(_PASSWORD_MODIFY, bytes([0x30, len(field)]) + field)
+            finish()
+
     def pause(self):
         self._process.send_signal(signal.SIGSTOP)
 
@@ -169,13 +208,13 @@ class Slapd:
 
 
 @asynccontextmanager
-async def running_slapd(folder):
+async def running_slapd(folder, *, has_policy=False):
     """Yields a started Slapd. The first use unpacks the server into .cache/programs."""
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "slapd.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # pytest workers share the folder.
         install_once(_FILES, ["bash", "-ec", _UNPACK, str(_FILES)])
-    server = Slapd(folder)
+    server = Slapd(folder, has_policy)
     try:
         await server.start()
         yield server

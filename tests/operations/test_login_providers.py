@@ -9,16 +9,14 @@ import pytest_asyncio
 import sansldap
 
 from node.api.auth.credentials import Password
-from node.api.auth.options import ProviderOptions, SecurityFileUnusable
-from node.api.auth.providers.configured import providers_of
+from node.api.auth.options import SecurityFileUnusable
 from node.api.auth.providers.provider import LoginDenied, ProviderFailed
-from node.base import config
 from node.local_node import free_ports
 from tests.logins import user_service
+from tests.logins.providers import log_in, provider_with
 from tests.logins.slapd import ODD_NAME, PASSWORD, PEOPLE, running_slapd
 from tests.public_ca import StandInCa
 
-PATIENT = {"auth_provider_timeout_ms": 60_000}
 ALICE = ("ldap:alice", "group:ldap:staff", "group:ldap:writers")
 BY_PATTERN = {"ldap_user_base": None, "ldap_user_dn": f"uid=${{username}},{PEOPLE}"}
 ALONE = {"ldap_bind_dn": None, "ldap_bind_password_file": None}
@@ -29,22 +27,6 @@ WAYS = {"search": {}, "pattern": BY_PATTERN, "pattern without service account": 
 async def slapd(tmp_path_factory):
     async with running_slapd(tmp_path_factory.mktemp("slapd")) as server:
         yield server
-
-
-def provider_with(settings):
-    loaded = config.load({"node_id": 1, "data_dir": "unused", **PATIENT, **settings}, {})
-    (provider,) = providers_of(ProviderOptions.of(loaded))
-    return provider
-
-
-async def log_in(settings, name="alice", password=PASSWORD, client_id=None):
-    steps = []
-    try:
-        credentials = Password(name, password, client_id)
-        principal = await provider_with(settings).log_in(credentials, steps.append)
-    finally:
-        assert not password or password not in "".join(steps)
-    return principal.name, *principal.groups
 
 
 @asynccontextmanager

@@ -154,6 +154,8 @@ LIBRARIES = {
         "aiohttp yarl",
     ),
     "node.api.auth.providers.ldap": "sansldap",
+    "node.api.auth.providers.ldap_account": "sansldap",
+    "node.api.auth.providers.ldap_binds": "sansldap",
     "node.api.auth.providers.ldap_connection": "sansldap",
     "node.messaging.schedules.cron": "cronsim",
     "node.store.salvage": "cramjam google_crc32c xxhash",

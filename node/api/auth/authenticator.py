@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
+from cluster.api import Cluster
 from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
 from node.api.auth import imported_hashes, scram
@@ -123,6 +124,7 @@ class Authenticator:
         access: CatalogAccess,
         options: SecurityOptions,
         *,
+        cluster: Cluster,
         wall_ms: Callable[[], int],
         tasks: TaskGroup,
         counters: NodeCounters,
@@ -142,7 +144,7 @@ class Authenticator:
         self._upgrading: set[str] = set()  # the users whose imported hashes are being replaced
         self._refresh = _SharedRefresh(access).run
         self._signing_keys = SigningKeys()
-        self._external = self._external_accounts(options, tasks, counters)
+        self._external = self._external_accounts(options, cluster, tasks, counters)
         self._oidc: OidcVerifier | None = None
         self.single_sign_on: SingleSignOn | None = None
         if options.oidc is not None:
@@ -157,14 +159,15 @@ class Authenticator:
                 )
 
     def _external_accounts(
-        self, options: SecurityOptions, tasks: TaskGroup, counters: NodeCounters
+        self, options: SecurityOptions, cluster: Cluster, tasks: TaskGroup, counters: NodeCounters
     ) -> ExternalAccounts | None:
         if not options.providers.names or options.mode is AuthMode.DISABLED:
             return None
-        from node.api.auth.providers import accounts, configured  # Most nodes need neither.
+        # Most nodes need none of these.
+        from node.api.auth.providers import accounts, configured, password_guard
 
         return accounts.ExternalAccounts(
-            configured.providers_of(options.providers),
+            configured.providers_of(options.providers, password_guard.PasswordGuard(cluster)),
             recheck_s=options.providers.recheck_s,
             catalog=self._catalog,
             root_token=self.root_token,

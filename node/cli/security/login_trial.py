@@ -11,6 +11,7 @@ from node.api.auth.options import ProviderOptions, SecurityFileUnusable
 from node.api.auth.permissions import Principal
 from node.api.auth.providers.configured import providers_of
 from node.api.auth.providers.local_secrets import LocalSecrets
+from node.api.auth.providers.password_guard import PasswordGuard
 from node.api.auth.providers.provider import LoginDenied, Provider, ProviderFailed
 from node.api.auth.tokens import RootToken
 from node.base.config.login_checks import check_login_providers
@@ -85,7 +86,7 @@ def _configured_trial(config_file: Path | None) -> _Trial:
     try:
         settings = Settings(**read_settings({}, os.environ, config_file))
         check_login_providers(settings)
-        providers = providers_of(ProviderOptions.of(settings))
+        providers = providers_of(ProviderOptions.of(settings), PasswordGuard())
     except (ConfigError, SecurityFileUnusable) as error:
         raise CommandFailed("CONFIG", str(error)) from error
     if not providers:

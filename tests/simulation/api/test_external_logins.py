@@ -70,7 +70,7 @@ class MemoryProvider:
 @pytest.fixture(name="provider", autouse=True)
 def provider_fixture(monkeypatch):
     provider = MemoryProvider()
-    monkeypatch.setattr(configured, "providers_of", lambda _: [provider])
+    monkeypatch.setattr(configured, "providers_of", lambda _options, _guard: [provider])
     monkeypatch.setattr(accounts, "IDLE_S_MAX", IDLE_S_MAX)
     return provider
 

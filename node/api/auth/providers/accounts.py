@@ -1,8 +1,15 @@
 """Logs external accounts in, and keeps asking their providers while they are in use.
 
 gRPC and HTTP clients send their password with every call, and many devices may share one. An answer
-is therefore remembered as an *account*, under a fingerprint of the credentials. The account also
-holds the password, because repeating the login is the only question that every provider answers.
+is therefore remembered as an *account*, under a fingerprint of the credentials. How it is checked
+again depends on the stamp that the provider has given it:
+
+    PASSWORD_STAMP  The account is looked up, and ends if its stamp differs. No password is kept.
+    ENTRY_STAMP     The account is looked up. If its stamp differs, the login is repeated.
+    none            The login is repeated.
+
+Repeating a login with a password that has changed counts as a failed login at the provider. It is
+therefore done only while the account is in use.
 
 This module closes no connection. Admission reviews each connection, call and console session every
 second, and learns from `why_withdrawn` and `has_changed` what the provider has said since. Those
@@ -17,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
+from math import inf
 
 from cluster.tasks import TaskGroup
 from node.api.auth.credentials import Password, ProviderUnavailable
@@ -24,7 +32,13 @@ from node.api.auth.failed_logins import FailedLogins
 from node.api.auth.permissions import AuthMethod, Principal
 from node.api.auth.providers.calls import CALLS_MAX, ProviderCalls
 from node.api.auth.providers.local_secrets import LocalSecrets
-from node.api.auth.providers.provider import LoginDenied, Provider, ProviderFailed
+from node.api.auth.providers.provider import (
+    PASSWORD_STAMP,
+    Directory,
+    LoginDenied,
+    Provider,
+    ProviderFailed,
+)
 from node.api.auth.tokens import RootToken
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
@@ -35,6 +49,7 @@ ANSWER_REUSE_S = 15.0  # for further connections with the same credentials
 DENIAL_REUSE_S = 2.0
 IDLE_S_MAX = 600  # An account that nothing has used for so long is forgotten.
 ACCOUNTS_MAX = 200_000
+_IDLE_STEP_S = 2  # Admission reviews what is in use more often than this.
 _DENIALS_MAX = 10_000
 _RECHECKS_MAX = CALLS_MAX // 2  # The other turns are left to new logins.
 _RECHECK_RETRY_S = 5.0
@@ -45,11 +60,20 @@ _WRONG = "the user name or password is wrong"
 @dataclass(slots=True)
 class _Account:
     fingerprint: bytes
-    credentials: Password
-    principal: Principal  # Its `proof` identifies this object.
-    answered_at: float
-    recheck_at: float
+    credentials: Password | None  # if a recheck may have to repeat the login
+    principal: Principal  # Its `proof` identifies this object, and ends with the first stamp.
+    stamp: str
+    logged_in_at: float = -inf
+    recheck_at: float = -inf
     idle_s: int = 0
+
+    @property
+    def name(self) -> str:
+        return self.principal.name.partition(":")[2]
+
+    @property
+    def may_be_rechecked(self) -> bool:
+        return self.credentials is None or self.idle_s <= _IDLE_STEP_S
 
 
 class ExternalAccounts:
@@ -94,9 +118,27 @@ class ExternalAccounts:
         return [text for calls in self._calls.values() for text in calls.warnings()]
 
     def known(self, credentials: Password) -> Principal | None:
-        """Returns the provider's latest answer, however old it is."""
+        """Returns the provider's latest answer, unless a recheck was left out since then."""
         account = self._by_fingerprint.get(self._fingerprint(credentials))
-        return None if account is None else account.principal
+        if account is None:
+            return None
+        is_unchecked = account.recheck_at <= self._now() and not account.may_be_rechecked
+        if is_unchecked and not self._calls[account.principal.method].problem:
+            return None
+        return account.principal
+
+    def adopt(self, principal: Principal) -> Principal | None:
+        """Takes over the rechecks of a login that another node has accepted.
+
+        Returns the principal with which this node knows it, or None if only a node that has the
+        password can check it.
+        """
+        stamp = principal.proof.partition(" ")[2]
+        if not stamp or principal.method not in self._calls:
+            return None
+        fingerprint = self._digest(principal.proof)
+        account = self._by_fingerprint.get(fingerprint)
+        return (account or self._add(fingerprint, None, replace(principal, proof=stamp))).principal
 
     async def log_in(self, credentials: Password, host: str, *, is_fresh: bool) -> Principal:
         """Raises RequestRefused. `is_fresh` states that the catalog has all local users."""
@@ -105,7 +147,7 @@ class ExternalAccounts:
         self._failed_logins.check(host, credentials.user)
         fingerprint = self._fingerprint(credentials)
         account = self._by_fingerprint.get(fingerprint)
-        if account is not None and self._now() - account.answered_at < self._reuse_s:
+        if account is not None and self._now() - account.logged_in_at < self._reuse_s:
             account.idle_s = 0
             return account.principal
         if account is None and not is_fresh:
@@ -157,7 +199,7 @@ class ExternalAccounts:
 
     async def _ask_providers(self, credentials: Password, host: str) -> Principal:
         """Returns the first acceptance. Raises LoginDenied only if every provider denies."""
-        known = self.known(credentials)
+        known = self._by_fingerprint.get(self._fingerprint(credentials))
         silent = ""
         for method, calls in self._calls.items():
             try:
@@ -170,7 +212,7 @@ class ExternalAccounts:
             except ProviderFailed:
                 silent = calls.provider.title
                 # Another provider's acceptance would replace the principal of open connections.
-                if known is not None and known.method is method:
+                if known is not None and known.principal.method is method:
                     break
                 if not calls.problem:  # It is only busy, and its crowd must not flood the next.
                     break
@@ -181,23 +223,32 @@ class ExternalAccounts:
     def _remember(self, fingerprint: bytes, credentials: Password, answer: Principal) -> Principal:
         self._denied_at.pop(fingerprint, None)
         account = self._by_fingerprint.get(fingerprint)
+        if account is not None and _has_new_password(account, answer):
+            self._forget(account)
+            account = None
         if account is None:
-            if len(self._by_proof) >= ACCOUNTS_MAX:
-                raise _unavailable("too many external accounts are logged in")
-            proof = f"{self._proof_prefix}{next(self._numbers)}"
-            account = _Account(fingerprint, credentials, replace(answer, proof=proof), 0.0, 0.0)
-            self._by_fingerprint[fingerprint] = account
-            self._by_proof[proof] = account
+            is_needed = self._recheck_s and not answer.proof.startswith(PASSWORD_STAMP)
+            account = self._add(fingerprint, credentials if is_needed else None, answer)
         account.idle_s = 0
+        account.logged_in_at = self._now()
         self._update(account, answer)
         return account.principal
+
+    def _add(self, fingerprint: bytes, credentials: Password | None, answer: Principal) -> _Account:
+        if len(self._by_proof) >= ACCOUNTS_MAX:
+            raise _unavailable("too many external accounts are logged in")
+        proof = f"{self._proof_prefix}{next(self._numbers)} {answer.proof}"
+        account = _Account(fingerprint, credentials, replace(answer, proof=proof), answer.proof)
+        self._by_fingerprint[fingerprint] = account
+        self._by_proof[proof] = account
+        return account
 
     def _update(self, account: _Account, answer: Principal) -> None:
         principal = replace(answer, proof=account.principal.proof)
         if principal != account.principal:
             account.principal = principal
-        account.answered_at = self._now()
-        account.recheck_at = account.answered_at + self._recheck_s
+        account.stamp = answer.proof
+        account.recheck_at = self._now() + self._recheck_s
 
     def _note_denial(self, fingerprint: bytes) -> None:
         if account := self._by_fingerprint.get(fingerprint):
@@ -213,10 +264,9 @@ class ExternalAccounts:
 
     async def _forget_idle(self) -> None:
         """Counts ticks instead of reading the clock, since a paused process reviews nothing."""
-        step_s = 10
-        async for _ in every(step_s):
+        async for _ in every(_IDLE_STEP_S):
             for account in list(self._by_proof.values()):
-                account.idle_s += step_s
+                account.idle_s += _IDLE_STEP_S
                 # The client of an idle gRPC connection could not log in again during a failure.
                 is_failing = self._calls[account.principal.method].problem
                 if account.idle_s > IDLE_S_MAX and not is_failing:
@@ -228,24 +278,26 @@ class ExternalAccounts:
             due = [
                 account
                 for account in self._by_proof.values()
-                if account.recheck_at <= now and account.principal.method is method
+                if account.recheck_at <= now
+                and account.principal.method is method
+                and account.may_be_rechecked
             ]
             line = deque(sorted(due, key=lambda account: account.recheck_at))
             workers = range(min(len(line), _RECHECKS_MAX))
             await asyncio.gather(*(self._recheck(line, self._calls[method]) for _ in workers))
 
     async def _recheck(self, line: deque[_Account], calls: ProviderCalls[Provider]) -> None:
-        """Repeats logins until the line is empty or the provider fails, which ends no login."""
+        """Checks accounts until the line is empty or the provider fails, which ends no login."""
         while line:
             account = line.popleft()
-            if self._local_secrets().why_withheld(account.credentials):
+            if self._local_secrets().has_name(account.name):
                 self._forget(account)  # A local user has been given its name.
                 continue
             try:
                 async with calls.turn():
-                    self._update(account, await calls.log_in(account.credentials))
+                    self._update(account, await _ask_again(account, calls))
             except LoginDenied:
-                self._note_denial(account.fingerprint)
+                self._forget(account)
             except ProviderFailed:
                 account.recheck_at = self._now() + _RECHECK_RETRY_S
                 return
@@ -263,6 +315,23 @@ class ExternalAccounts:
             texts = (text for key in keys for text in (key.token_id, key.signing_secret))
             self._local = LocalSecrets(catalog.users, texts, self._root_token)
         return self._local
+
+
+async def _ask_again(account: _Account, calls: ProviderCalls[Provider]) -> Principal:
+    """Returns the provider's current answer. Raises LoginDenied or ProviderFailed."""
+    if account.stamp and isinstance(calls.provider, Directory):
+        found = await calls.run(calls.provider.look_up(account.name))
+        if found.proof == account.stamp:
+            return found
+        if _has_new_password(account, found):
+            raise LoginDenied("the password was changed")
+    if account.credentials is None:
+        raise LoginDenied("the password may have been changed")
+    return await calls.log_in(account.credentials)
+
+
+def _has_new_password(account: _Account, answer: Principal) -> bool:
+    return answer.proof.startswith(PASSWORD_STAMP) and answer.proof != account.stamp
 
 
 def _unavailable(why: str) -> ProviderUnavailable:

@@ -11,7 +11,7 @@ from typing import Generic, Protocol, TypeVar
 
 from node.api.auth.credentials import Password
 from node.api.auth.permissions import AuthMethod, Principal
-from node.api.auth.providers.provider import LoginDenied, Provider, ProviderFailed
+from node.api.auth.providers.provider import LoginDenied, PasswordWithheld, Provider, ProviderFailed
 from node.base.background.timing import every
 from node.base.background.weak import ignore
 from node.base.counters import NodeCounters
@@ -82,6 +82,9 @@ class ProviderCalls(Generic[P_co]):
         try:
             with _contained():
                 answer = await check
+        except PasswordWithheld:
+            self._count("denied")  # That says nothing about whether the provider answers.
+            raise
         except LoginDenied:
             self._count("denied")
             self._set_problem("")

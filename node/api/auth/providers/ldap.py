@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from sansldap import (
@@ -18,22 +19,23 @@ from sansldap import (
     FilterOr,
     LDAPFilter,
     LDAPResultCode,
-    SearchResultEntry,
     SearchScope,
 )
 
 from node.api.auth.credentials import Password
 from node.api.auth.options import LdapOptions, SecurityFileUnusable
 from node.api.auth.permissions import AuthMethod, Principal
+from node.api.auth.providers.ldap_account import STATUS_ATTRIBUTES, LdapAccount
+from node.api.auth.providers.ldap_binds import LdapBinds
 from node.api.auth.providers.ldap_connection import IdleConnections, LdapConnection
 from node.api.auth.providers.local_secrets import folded
+from node.api.auth.providers.password_guard import AccountState, PasswordGuard
 from node.api.auth.providers.provider import (
     GROUPS_MAX,
     LoginDenied,
     ProviderFailed,
     Trace,
     cause_of,
-    current_secret,
     principal_of,
     tls_context,
 )
@@ -42,15 +44,6 @@ from node.base.config.login_checks import USER_NAME_VARIABLE
 
 T = TypeVar("T")
 
-# With these, servers answer the bind of a wrong password or of an unknown or locked account.
-_DENIALS = (
-    LDAPResultCode.INVALID_CREDENTIALS,
-    LDAPResultCode.INAPPROPRIATE_AUTHENTICATION,
-    LDAPResultCode.NO_SUCH_OBJECT,
-    LDAPResultCode.INVALID_DN_SYNTAX,
-    LDAPResultCode.CONSTRAINT_VIOLATION,
-    LDAPResultCode.UNWILLING_TO_PERFORM,
-)
 _NO_ATTRIBUTES = "1.1"  # RFC 4511, 4.5.1.8
 _FIRST_VALUE = re.compile(rb"[^=]*=((?:\\.|[^\\,+])*)", re.DOTALL)
 _ESCAPED = re.compile(rb"\\(?:([0-9A-Fa-f]{2})|(.))", re.DOTALL)
@@ -62,8 +55,9 @@ class LdapProvider:
     method = AuthMethod.LDAP
     title = "the LDAP directory"
 
-    def __init__(self, options: LdapOptions, timeout_s: float) -> None:
+    def __init__(self, options: LdapOptions, timeout_s: float, guard: PasswordGuard) -> None:
         self._options = options
+        self._binds = LdapBinds(options, guard)
         self._server_timeout_s = timeout_s / len(options.servers)
         self._servers = list(options.servers)  # Those that have failed move to the end.
         self._idle = {url: IdleConnections() for url in options.servers}
@@ -75,14 +69,23 @@ class LdapProvider:
 
     async def log_in(self, credentials: Password, trace: Trace) -> Principal:
         def run(connection: LdapConnection) -> Awaitable[Principal]:
-            return _Login(connection, self._options, self._user_filter, trace).run(credentials)
+            return self._steps(connection, trace).log_in(credentials)
 
         return await self._on_any_server(run, trace)
+
+    async def look_up(self, name: str) -> Principal:
+        def run(connection: LdapConnection) -> Awaitable[Principal]:
+            return self._steps(connection, ignore).look_up(name)
+
+        return await self._on_any_server(run, ignore)
+
+    def _steps(self, connection: LdapConnection, trace: Trace) -> _Steps:
+        return _Steps(connection, self._options, self._user_filter, self._binds, trace)
 
     async def probe(self) -> None:
         async def bind(connection: LdapConnection) -> None:
             if self._options.bind_dn:
-                await _bind_service_account(connection, self._options)
+                await self._binds.as_service_account(connection)
             else:
                 await connection.bind("", "")  # A refusal is an answer too.
 
@@ -124,84 +127,88 @@ class LdapProvider:
         return result
 
 
-class _Login:
-    """Takes the steps of one login on an open connection."""
+@dataclass(eq=False)
+class _Steps:
+    """Takes the steps of one login or lookup on an open connection."""
 
-    def __init__(
-        self, connection: LdapConnection, options: LdapOptions, condition: LDAPFilter, trace: Trace
-    ) -> None:
-        self._connection = connection
-        self._options = options
-        self._user_filter = condition
-        self._trace = trace
+    _connection: LdapConnection
+    _options: LdapOptions
+    _user_filter: LDAPFilter
+    _binds: LdapBinds
+    _trace: Trace
 
-    async def run(self, credentials: Password) -> Principal:
-        if self._options.user_dn:
-            dn, name = await self._log_in_by_pattern(credentials)
-        else:
-            dn, name = await self._log_in_by_search(credentials)
+    async def log_in(self, credentials: Password) -> Principal:
+        if not self._options.bind_dn:
+            return await self._log_in_without_service_account(credentials)
+        await self._bind_service_account()
+        # The stamp is read before the bind, so that it is never newer than the password.
+        account, name = await self._find_account(credentials.user)
+        await self._bind_user(account.dn, credentials.password, account.state())
+        if self._options.group_base:
+            await self._bind_service_account()
+        return replace(await self._principal(account, name), proof=account.stamp())
+
+    async def look_up(self, user: str) -> Principal:
+        await self._bind_service_account()
+        account, name = await self._find_account(user)
+        return replace(await self._principal(account, name), proof=account.stamp())
+
+    async def _log_in_without_service_account(self, credentials: Password) -> Principal:
+        await self._bind_user(self._dn_of(credentials.user), credentials.password, AccountState())
+        account, name = await self._find_account(credentials.user)
+        return await self._principal(account, name)
+
+    async def _principal(self, account: LdapAccount, name: str) -> Principal:
+        if why := account.why_disabled():
+            raise LoginDenied(why)
         groups = []
         if self._options.group_base:
-            groups = await self._groups_of(dn)
+            groups = await self._groups_of(account.dn)
         else:
             self._trace("searched for no groups, because ldap_group_base is not set")
         return principal_of(AuthMethod.LDAP, name, map(first_value_of, groups))
 
-    async def _log_in_by_pattern(self, credentials: Password) -> tuple[str, str]:
-        """Returns the account's DN and name."""
-        pattern = self._options.user_dn
-        dn = pattern.replace(USER_NAME_VARIABLE, escaped_for_dn(credentials.user))
-        await self._bind_user(dn, credentials.password)
-        await self._bind_service_account()
-        entry = await self._find(dn, SearchScope.BASE, self._user_filter, _NO_ATTRIBUTES)
-        return entry.object_name, first_value_of(entry.object_name)
-
-    async def _log_in_by_search(self, credentials: Password) -> tuple[str, str]:
-        """Returns the account's DN and name."""
+    async def _find_account(self, user: str) -> tuple[LdapAccount, str]:
+        """Returns the account, and the directory's spelling of its name."""
+        if self._options.user_dn:
+            account = await self._find(self._dn_of(user), SearchScope.BASE, self._user_filter)
+            return account, first_value_of(account.dn)
         attribute = self._options.user_attribute
-        has_name = FilterEquality(attribute, credentials.user.encode())
-        condition = FilterAnd([has_name, self._user_filter])
-        await self._bind_service_account()
-        entry = await self._find(self._options.user_base, SearchScope.SUBTREE, condition, attribute)
-        names = [value.decode(errors="replace") for one in entry.attributes for value in one.values]
+        condition = FilterAnd([FilterEquality(attribute, user.encode()), self._user_filter])
+        base = self._options.user_base
+        account = await self._find(base, SearchScope.SUBTREE, condition, attribute)
+        names = account.other_values
         # With a second name, an account could escape the deny entries of the first.
-        if len(names) != 1 or folded(names[0]) != folded(credentials.user):
+        if len(names) != 1 or folded(names[0]) != folded(user):
             raise LoginDenied(f"the entry must have this name as its only readable {attribute}")
-        await self._bind_user(entry.object_name, credentials.password)
-        if self._options.group_base:
-            await self._bind_service_account()
-        return entry.object_name, names[0]
+        return account, names[0]
+
+    def _dn_of(self, user: str) -> str:
+        return self._options.user_dn.replace(USER_NAME_VARIABLE, escaped_for_dn(user))
 
     async def _bind_service_account(self) -> None:
-        if self._options.bind_dn:
-            await _bind_service_account(self._connection, self._options)
-            self._trace(f"bound as the service account {self._options.bind_dn}")
+        await self._binds.as_service_account(self._connection)
+        self._trace(f"bound as the service account {self._options.bind_dn}")
 
-    async def _bind_user(self, dn: str, password: str) -> None:
-        if not dn or not password:  # The bind would succeed as an anonymous one (RFC 4513, 5.1).
-            raise LoginDenied("the DN or the password is empty")
-        result = await self._connection.bind(dn, password)
-        if result.code in _DENIALS:
-            raise LoginDenied(f"the bind as {dn} was refused with {result.name}")
-        if not result.is_success:
-            raise ProviderFailed(f"the bind of an account failed with {result.name}")
+    async def _bind_user(self, dn: str, password: str, state: AccountState) -> None:
+        await self._binds.as_user(self._connection, dn, password, state)
         self._trace(f"bound as {dn}")
 
     async def _find(
-        self, base: str, scope: SearchScope, condition: LDAPFilter, attribute: str
-    ) -> SearchResultEntry:
+        self, base: str, scope: SearchScope, condition: LDAPFilter, *attributes: str
+    ) -> LdapAccount:
         result, entries = await self._connection.search(
-            base, scope, condition, attribute=attribute, entries_max=2
+            base, scope, condition, attributes=(*attributes, *STATUS_ATTRIBUTES), entries_max=2
         )
         if len(entries) > 1:
             raise LoginDenied(f"several entries in {base} match {condition}")
         is_hidden = scope is SearchScope.BASE and result.code == LDAPResultCode.NO_SUCH_OBJECT
         if not result.is_success and not is_hidden:
-            raise ProviderFailed(f"the search for an account failed with {result.name}")
-        if not entries:
+            raise ProviderFailed(f"the search for an account failed with {result}")
+        if is_hidden or not entries:
             raise LoginDenied(f"no readable entry in {base} matches {condition}")
         self._trace(f"found {entries[0].object_name} with {condition}")
-        return entries[0]
+        return LdapAccount(entries[0])
 
     async def _groups_of(self, dn: str) -> list[str]:
         """Returns the DNs of all groups, with one search for each level of nesting."""
@@ -225,22 +232,14 @@ class _Login:
             self._options.group_base,
             SearchScope.SUBTREE,
             FilterOr([FilterEquality(attribute, member.encode()) for member in members]),
-            attribute=_NO_ATTRIBUTES,
+            attributes=[_NO_ATTRIBUTES],
             entries_max=GROUPS_MAX + 1,
         )
         if len(entries) > GROUPS_MAX:
             raise LoginDenied(f"the account has more than {GROUPS_MAX} groups")
         if not result.is_success:
-            raise ProviderFailed(f"the search in ldap_group_base failed with {result.name}")
+            raise ProviderFailed(f"the search in ldap_group_base failed with {result}")
         return [entry.object_name for entry in entries]
-
-
-async def _bind_service_account(connection: LdapConnection, options: LdapOptions) -> None:
-    assert options.bind_password_file is not None
-    password = current_secret("ldap_bind_password_file", options.bind_password_file)
-    result = await connection.bind(options.bind_dn, password)
-    if not result.is_success:
-        raise ProviderFailed(f"the bind of the service account failed with {result.name}")
 
 
 def escaped_for_dn(value: str) -> str:

@@ -7,9 +7,11 @@ that hangs therefore holds no thread, and a timeout can end any step.
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
 from collections import deque
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -23,6 +25,17 @@ M = TypeVar("M", bound=sansldap.LDAPMessage)
 RECEIVED_BYTES_MAX = 256 << 10  # for one login
 _READ_BYTES = 8 << 10
 _IDLE_S_MAX = 1.0
+_DIAGNOSIS_LENGTH_MAX = 200
+_ACTIVE_DIRECTORY_REASONS = {
+    "52e": "the name or the password is wrong",
+    "530": "the account may not log in at this time",
+    "531": "the account may not log in from this machine",
+    "532": "the password has expired",
+    "533": "the account is disabled",
+    "701": "the account has expired",
+    "773": "the password must be changed",
+    "775": "the account is locked",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +59,15 @@ class Result:
     @property
     def is_success(self) -> bool:
         return self.code == LDAPResultCode.SUCCESS
+
+    def __str__(self) -> str:
+        """Includes the server's text, which alone tells Active Directory's refusals apart."""
+        if not self.diagnosis:
+            return self.name
+        found = re.search(r"\bdata ([0-9a-f]{3}),", self.diagnosis)
+        reason = _ACTIVE_DIRECTORY_REASONS.get(found[1]) if found else None
+        name = f"{self.name} ({reason})" if reason else self.name
+        return f"{name}: {self.diagnosis[:_DIAGNOSIS_LENGTH_MAX]!r}"
 
 
 class SearchResult(NamedTuple):
@@ -94,7 +116,10 @@ class LdapConnection:
     async def bind(self, dn: str, password: str) -> Result:
         self._client.bind_simple(dn, password)
         self._send()
-        return Result.of((await self._expect(sansldap.BindResponse)).result)
+        result = Result.of((await self._expect(sansldap.BindResponse)).result)
+        if not password:
+            return result
+        return replace(result, diagnosis=result.diagnosis.replace(password, "***"))
 
     async def search(
         self,
@@ -102,12 +127,12 @@ class LdapConnection:
         scope: sansldap.SearchScope,
         condition: sansldap.LDAPFilter,
         *,
-        attribute: str,
+        attributes: Sequence[str],
         entries_max: int,
     ) -> SearchResult:
         """Ignores references to other servers, which Active Directory adds to most results."""
         self._client.search_request(
-            base, scope, size_limit=entries_max, filter=condition, attributes=[attribute]
+            base, scope, size_limit=entries_max, filter=condition, attributes=list(attributes)
         )
         self._send()
         entries: list[SearchResultEntry] = []
@@ -123,7 +148,7 @@ class LdapConnection:
         self._send()
         result = Result.of((await self._expect(sansldap.ExtendedResponse)).result)
         if not result.is_success:
-            raise ProviderFailed(f"StartTLS was refused with {result.name}")
+            raise ProviderFailed(f"StartTLS was refused with {result}")
         # Anyone on the network could have appended a forged answer, so no buffer is kept.
         self._client = sansldap.LDAPClient()
         self._reader = asyncio.StreamReader()

@@ -40,11 +40,14 @@ class LocalSecrets:
             return f"a password has 1 to {PASSWORD_LENGTH_MAX} characters, and no NUL"
         if len(credentials.mqtt_client_id or "") > PASSWORD_LENGTH_MAX:
             return "the client id is too long"
-        if folded(user) in self._names:
+        if self.has_name(user):
             return "the name is reserved, or is that of a local user"
         if self._is_token(user) or self._is_token(password.strip()):
             return "the name or the password is a token"
         return ""
+
+    def has_name(self, user: str) -> bool:
+        return folded(user) in self._names
 
     def _is_token(self, text: str) -> bool:
         if without_tokens(text) != text or is_jwt(text) or text in self._access_keys:

@@ -6,7 +6,7 @@ import os
 import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from node.api.auth.credentials import Password
 from node.api.auth.permissions import AuthMethod, Principal
@@ -15,12 +15,20 @@ from quorumq.secret_files import read_secret
 GROUPS_MAX = 200
 NAME_LENGTH_MAX = 250  # With its prefix, a group still fits into an ACL entry.
 
+# These begin the `proof` of a principal that a `Directory` returns.
+PASSWORD_STAMP = "password "  # The rest changes only with the password.
+ENTRY_STAMP = "entry "  # The rest changes with the password, and with anything else in the entry.
+
 # Receives a description of each step of a login. It never contains a password.
 Trace = Callable[[str], None]
 
 
 class LoginDenied(Exception):
     """The provider has answered, and the login is not valid."""
+
+
+class PasswordWithheld(LoginDenied):
+    """An earlier answer shows that the password is not valid, so it has not been sent."""
 
 
 class ProviderFailed(Exception):
@@ -36,6 +44,18 @@ class Provider(Protocol):
 
     async def probe(self) -> None:
         """Raises ProviderFailed unless the provider answers. It uses no client's password."""
+
+
+@runtime_checkable
+class Directory(Protocol):
+    """A provider that can be asked about an account without its password.
+
+    It may be asked about the principals to which it has given a *stamp* as their `proof`. As long
+    as the stamp stays the same, so does the password.
+    """
+
+    async def look_up(self, name: str) -> Principal:
+        """Raises LoginDenied if the account is gone or disabled, or ProviderFailed."""
 
 
 def principal_of(method: AuthMethod, name: str, groups: Iterable[str]) -> Principal:

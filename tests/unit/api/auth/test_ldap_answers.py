@@ -11,10 +11,8 @@ from sansldap import LDAPResultCode
 from sansldap._messages import PackingOptions
 
 from node.api.auth.credentials import Password
-from node.api.auth.options import ProviderOptions
-from node.api.auth.providers.configured import providers_of
 from node.api.auth.providers.provider import LoginDenied, ProviderFailed, tls_context
-from node.base import config
+from tests.logins.providers import provider_with
 
 ALICE = "uid=alice,ou=people"
 PARENTS = {ALICE: "cn=writers,ou=groups", "cn=writers,ou=groups": "cn=staff,ou=groups"}
@@ -78,9 +76,7 @@ class FaultyDirectory:
 async def groups_from(directory, settings):
     async with await asyncio.start_server(directory.serve, "127.0.0.1", 0) as server:
         url = f"ldap://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        node = {"node_id": 1, "data_dir": "unused", "auth_provider_timeout_ms": 60_000}
-        loaded = config.load(node | settings | {"ldap_servers": url}, {})
-        (provider,) = providers_of(ProviderOptions.of(loaded))
+        provider = provider_with(settings | {"ldap_servers": url})
         try:
             return (await provider.log_in(Password("alice", "secret"), print)).groups
         except (LoginDenied, ProviderFailed):
