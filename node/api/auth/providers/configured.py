@@ -17,5 +17,5 @@ def providers_of(options: ProviderOptions, guard: PasswordGuard) -> list[Provide
     if options.http is not None:
         from node.api.auth.providers.http import HttpProvider  # aiohttp slows down the start.
 
-        providers.append(HttpProvider(options.http, options.timeout_s))
+        providers.append(HttpProvider(options.http, options.timeout_s, guard))
     return providers

@@ -13,6 +13,7 @@ from node.api.auth.credentials import Password
 from node.api.auth.options import HttpLoginOptions
 from node.api.auth.permissions import AuthMethod, Principal, is_garbled
 from node.api.auth.providers import http_client
+from node.api.auth.providers.password_guard import PasswordGuard
 from node.api.auth.providers.provider import (
     LoginDenied,
     ProviderFailed,
@@ -32,13 +33,22 @@ class HttpProvider:
     method = AuthMethod.HTTP
     title = "the HTTP login service"
 
-    def __init__(self, options: HttpLoginOptions, timeout_s: float) -> None:
+    def __init__(self, options: HttpLoginOptions, timeout_s: float, guard: PasswordGuard) -> None:
         self._options = options
+        self._guard = guard
         self._timeout_s = timeout_s
         self._url = URL(options.user_path)
         self._tls = tls_context(options.ca_file)
 
     async def log_in(self, credentials: Password, trace: Trace) -> Principal:
+        account = f"http:{credentials.user}"
+        if credentials.mqtt_client_id is not None:
+            # The service may refuse one device, and accept others that have the same password.
+            account += f"\0{credentials.mqtt_client_id}"  # No name contains NUL.
+        async with self._guard.attempt(account, credentials.password):
+            return await self._ask(credentials, trace)
+
+    async def _ask(self, credentials: Password, trace: Trace) -> Principal:
         fields = {"username": credentials.user, "password": credentials.password}
         if credentials.mqtt_client_id is not None:
             fields |= {"vhost": "/", "client_id": credentials.mqtt_client_id}

@@ -9,6 +9,7 @@ import pytest
 from node.api.auth.credentials import Password
 from node.api.auth.options import HttpLoginOptions
 from node.api.auth.providers.http import HttpProvider
+from node.api.auth.providers.password_guard import PasswordGuard
 from node.api.auth.providers.provider import LoginDenied, ProviderFailed
 
 STATUSES = {200: True, 201: True} | dict.fromkeys((202, 206, 299, 302, 401, 404, 500, 999), False)
@@ -57,13 +58,15 @@ async def test_only_a_complete_allow_logs_in(seed):
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         options = HttpLoginOptions(user_path=url, method="get", ca_file=None, credentials_file=None)
-        provider = HttpProvider(options, timeout_s=60)
+        provider = HttpProvider(options, timeout_s=60, guard=PasswordGuard())
         logins = 0
-        for _ in range(100):
+        for number in range(100):
             response, expected = random_answer(rng)
             pending.append(response)
             try:
-                groups = set((await provider.log_in(Password("ada", "secret"), print)).groups)
+                groups = set(
+                    (await provider.log_in(Password("ada", f"secret {number}"), print)).groups
+                )
                 logins += 1
             except (LoginDenied, ProviderFailed):
                 groups = None
