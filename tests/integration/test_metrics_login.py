@@ -65,8 +65,12 @@ async def check_scrapers(workers):
             await root.security.alter_user("prometheus", disabled=True)
             await until(401, token)
 
-        cluster.kill(1)
         cluster.kill(2)
-        node.start()  # It finds no majority.
-        await until(200, f"Bearer {cluster.tls.root_token_file.read_text().strip()}")
-        assert (await status(), await status(token)) == (401, 503)
+        for is_empty in (False, True):
+            cluster.kill(1)
+            if is_empty:
+                cluster.wipe(1)
+            node.start()  # It finds no majority.
+            await until(200, f"Bearer {cluster.tls.root_token_file.read_text().strip()}")
+            assert (await status(), await status(token)) == (401, 503)
+        assert "Traceback" not in node.log_path.read_text()
