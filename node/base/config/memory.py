@@ -6,6 +6,7 @@ operator sets it, its default shrinks in proportion to a worker's memory, down t
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,6 +20,20 @@ _AUTO_WORKER_BYTES_MIN = 256 << 20  # An empty worker uses about half of it.
 FULL_BUDGETS_BYTES = 2 << 30
 _SUPERVISOR_BYTES = 128 << 20
 _SMALL_WORKER_BYTES = 1 << 30  # Below this, the fixed budgets of connections shrink too.
+_MACHINE_PERCENT = 80  # The rest is for the kernel, its page cache and other programs.
+
+
+def machine_memory_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def _default_limit() -> int:
+    """Returns the cgroup's limit if the machine has that much memory, or else most of its own."""
+    machine_bytes = machine_memory_bytes()
+    cgroup_bytes = cgroup_memory_limit()
+    if 0 < cgroup_bytes <= machine_bytes:
+        return cgroup_bytes
+    return machine_bytes * _MACHINE_PERCENT // 100
 
 
 def memory_scale(worker_limit: int) -> float:
@@ -44,7 +59,7 @@ def _automatic_workers(limit: int) -> int:
 def sized_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Adds `memory_limit` and the budgets to the given settings. Raises ConfigError."""
     workers = given.get("workers", default_of("workers"))
-    limit = given["memory_limit"] if "memory_limit" in given else cgroup_memory_limit()
+    limit = given["memory_limit"] if "memory_limit" in given else _default_limit()
     if workers == AUTO_WORKERS:
         workers = _automatic_workers(limit)
         given = {**given, "workers": workers}

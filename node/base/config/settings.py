@@ -729,7 +729,7 @@ class Settings:
         "Memory of the node with all its workers, at least 128 MiB for each. Below 2 GiB per"
         " worker, the scaled defaults shrink in proportion. Near the limit, the node slows"
         " publishers and stops reading ahead. 0 means no limit.",
-        shown="the cgroup's limit, or none",
+        shown="the cgroup's limit, or 80% of the machine's memory",
     )
     inflight_bytes_max: int = _budget(
         128 << 20,

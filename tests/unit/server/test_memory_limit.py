@@ -59,6 +59,16 @@ def test_the_limit_sizes_the_budgets_that_are_not_set(monkeypatch):
     assert load(memory_limit=0).inflight_bytes_max == 128 * MIB
 
 
+@pytest.mark.parametrize("cgroup_mib", [0, 4000])
+def test_without_a_cgroup_that_binds_the_limit_is_most_of_the_machine(monkeypatch, cgroup_mib):
+    monkeypatch.setattr(memory, "cgroup_memory_limit", lambda: cgroup_mib * MIB)
+    assert 0 < load().memory_limit <= memory.machine_memory_bytes()
+    monkeypatch.setattr(memory, "machine_memory_bytes", lambda: 1280 * MIB)
+    assert load().memory_limit == 1024 * MIB
+    assert load().inflight_bytes_max == 64 * MIB
+    assert load(memory_limit=0).memory_limit == 0
+
+
 def test_workers_share_the_limit_with_their_supervisor():
     worker = load(memory_limit="2176MiB", workers=4).for_worker(3)
     assert worker.process_memory_limit == 512 * MIB
