@@ -61,7 +61,10 @@ from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.exemptions import is_mqtt_queue
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.store.metadata.topics.subscription_settings import QueueRules
+from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.records import StoredBatch
@@ -87,9 +90,8 @@ _NO_MQTT_TOPIC = RequestRefused(
     "BAD_REQUEST", "MQTT clients cannot receive a record whose subject or key is no MQTT topic"
 )
 _BARE = RequestRefused("BAD_REQUEST", "the dead letter was stored without a copy of its record")
-_FULL = RequestRefused(
-    "QUOTA", "the queue is at its length limit and would discard messages; redrive when it has room"
-)
+_FULL = RequestRefused("QUOTA", "the queue has reached a limit; redrive when it has room")
+_TOO_LARGE = RequestRefused("RECORD_TOO_LARGE", "a record exceeds the queue's record_bytes_max")
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # These errors concern the records themselves, so a retry would fail too.
 _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
@@ -102,13 +104,15 @@ class Room:
     """Counts what one partition of a queue can still take."""
 
     records: int = sys.maxsize
-    size_bytes: int = sys.maxsize
+    size_bytes: int = sys.maxsize  # of values
+    stored_bytes: int = sys.maxsize  # of whole records
 
-    def take(self, size_bytes: int) -> bool:
+    def take(self, record: records_pb2.Record) -> bool:
         """Returns whether a record fits. No smaller one may overtake one that does not."""
         self.records -= 1
-        self.size_bytes -= size_bytes
-        return self.records >= 0 and self.size_bytes >= 0
+        self.size_bytes -= len(record.value)
+        self.stored_bytes -= record.ByteSize()
+        return min(self.records, self.size_bytes, self.stored_bytes) >= 0
 
 
 class _Queue(NamedTuple):
@@ -379,10 +383,11 @@ class Redriver:
         to = _Destination(queue.row.subscription_id, queue.topic.topic_id, partition)
         if wanted.dry_run:  # It needs no right on the destination, so it must not reveal a backlog.
             return to
+        if len(record.value) > settings_of(queue.topic).limits.record_bytes_max:
+            return _TOO_LARGE
         if to not in selection.rooms:
-            group_id = queue.topic.group_ids[partition]
-            selection.rooms[to] = await self._room_in(queue.row, group_id)
-        return to if selection.rooms[to].take(len(record.value)) else _FULL
+            selection.rooms[to] = await self._room_in(queue, partition)
+        return to if selection.rooms[to].take(record) else _FULL
 
     async def _queue_of(
         self, letter: Letter, wanted: admin.RedriveRequest
@@ -412,24 +417,27 @@ class Redriver:
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return _Queue(topic, row, is_mqtt_queue(self.router.catalog, row))
 
-    async def _room_in(self, row: Subscription, group_id: int) -> Room:
-        """Returns what fits into a queue that discards its oldest messages when it is full.
+    async def _room_in(self, queue: _Queue, partition: int) -> Room:
+        """Returns what fits within a queue's length limits and its topic's `retention_bytes`.
 
         This precedes the departure. Afterwards the destination could not refuse the letters,
         because an earlier attempt may have stored them. Raises RequestRefused.
         """
         catalog = self.router.catalog
-        settings = settings_with_policies(catalog, row)
-        rules = settings.rules
+        rules = settings_with_policies(catalog, queue.row).rules or QueueRules()
+        retention_bytes = effective_settings(catalog, queue.topic).retention_bytes
         room = Room()
-        if rules is None or not rules.drops_head or settings.keeps_dead_letters:
+        if not (rules.has_length_limit or retention_bytes):
             return room
-        request = pb.RedriveBacklogRequest(subscription_id=row.subscription_id)
+        group_id = queue.topic.group_ids[partition]
+        request = pb.RedriveBacklogRequest(subscription_id=queue.row.subscription_id)
         backlog = await self.router.ask(group_id, self._backlog, request, Deadline(_ASK_TIMEOUT_S))
         if rules.length_max is not None:
             room.records = rules.length_max - backlog.records
         if rules.length_bytes_max is not None:
             room.size_bytes = rules.length_bytes_max - backlog.stored_bytes
+        if retention_bytes:
+            room.stored_bytes = retention_bytes - backlog.stored_bytes
         return room
 
     # --- on the destination's leader -------------------------------------------------------------
