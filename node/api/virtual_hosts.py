@@ -1,6 +1,8 @@
 """Defines the calls on the settings that a namespace has as a virtual host of RabbitMQ.
 
-A namespace works without them. The catalog itself enforces the limit on queues.
+A namespace works without them. Once any has them, though, AMQP clients cannot open an unknown one,
+where a misspelled name would confirm messages that reach no queue. The catalog itself enforces the
+limit on queues.
 """
 
 from __future__ import annotations
@@ -67,6 +69,34 @@ class VirtualHostApi:
         host = host_in_force(self._catalog, namespace)
         return host.connections_max if host and host.HasField("connections_max") else None
 
+    def is_certain(self, namespace: str) -> bool:
+        """Returns whether the namespace may be opened without asking `may_open`."""
+        catalog = self._catalog
+        if namespace == DEFAULT_NAMESPACE or not catalog.count_objects(VIRTUAL_HOST_KIND):
+            return True
+        return host_row(catalog, namespace) is not None or catalog.has_topics_in(namespace)
+
+    async def may_open(self, namespace: str, context: RequestContext) -> bool:
+        """Returns whether the namespace is defined or in use, or no virtual host is defined at all.
+        Raises RequestRefused if that is not known now."""
+        if await self._is_known(namespace, context):
+            return True
+        is_fresh = await self._objects.refresh(Deadline.of(context))  # It may be new.
+        if await self._is_known(namespace, context):
+            return True
+        if not is_fresh:
+            raise not_known(f"namespace {namespace}")
+        return False
+
+    async def _is_known(self, namespace: str, context: RequestContext) -> bool:
+        catalog = self._catalog
+        # The rights that a login provider gives are not in the catalog.
+        if self.is_certain(namespace) or namespace in self._granted_namespaces(context):
+            return True
+        if all(map(catalog.mirrors_of, catalog.objects_of(VIRTUAL_HOST_KIND))):
+            return True  # What a mirror has copied applies only after its promotion.
+        return await self._is_in_use(namespace)
+
     @asynccontextmanager
     async def opening(self, namespace: str, context: RequestContext) -> AsyncIterator[None]:
         """Lets the block give an AMQP connection this namespace, or raises RequestRefused.
@@ -107,10 +137,13 @@ class VirtualHostApi:
 
     def _visibility(self, context: RequestContext) -> Callable[[str], bool]:
         """Returns a test of whether the caller may see the settings of a namespace."""
-        rules = self._admission.authorizer.rules_of(context.principal)
-        granted_namespaces = {namespace_of(rule.topic) for rule in rules if not rule.is_deny}
+        granted_namespaces = self._granted_namespaces(context)
         sees_all = context.may_list(None) or "*" in granted_namespaces
         return lambda namespace: sees_all or namespace in granted_namespaces
+
+    def _granted_namespaces(self, context: RequestContext) -> set[str]:
+        rules = self._admission.authorizer.rules_of(context.principal)
+        return {namespace_of(rule.topic) for rule in rules if not rule.is_deny}
 
     async def _is_in_use(self, namespace: str) -> bool:
         catalog = self._catalog

@@ -178,6 +178,7 @@ async def test_a_stream_is_declared_exported_and_imported(api, name) -> None:
 
 
 async def test_a_connection_is_found_and_closed_through_another_node(api, cluster, name) -> None:
+    await api.send("PUT", f"vhosts/{name}")
     properties = {"connection_name": "stuck"}
     url = f"amqp://{cluster.nodes[2].amqp_endpoint}/{name}"
     connection = await aio_pika.connect(url, client_properties=properties)

@@ -30,6 +30,7 @@ def fill(channel, queue: str, *, ready: int, held: int = 0, acknowledged: int = 
 
 async def test_flower_shows_the_queue_in_its_broker_view(cluster, name, tmp_path) -> None:
     url, (port,) = f"amqp://{cluster.nodes[1].amqp_endpoint}/{name}", free_ports(1)
+    await ManagementCaller(cluster.nodes[1]).send("PUT", f"vhosts/{name}")
     command = [sys.executable, "-m", "flower", f"--broker={url}", "flower", "--address=127.0.0.1"]
     command += [f"--port={port}", f"--broker-api={cluster.nodes[2].http_url}/api/"]
     with (

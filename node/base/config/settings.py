@@ -339,7 +339,7 @@ class Settings:
     amqp_virtual_hosts: tuple[str, ...] = _list(
         values.parse_names,
         "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
-        shown="any",
+        shown="any, until one is defined",
     )
     amqp_product_name: str = _text(
         "quorumq",

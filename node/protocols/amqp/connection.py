@@ -320,17 +320,22 @@ class AmqpConnection(ClientConnection):
         listed = self.server.node.config.amqp_virtual_hosts  # If it is empty, any is allowed.
         if not vhost or (listed and vhost not in listed):
             raise not_allowed(f"vhost {vhost} not found")
-        if self.parts.api.virtual_hosts.connections_max(namespace_of(vhost)) is None:
+        hosts = self.parts.api.virtual_hosts
+        namespace = namespace_of(vhost)
+        if hosts.is_certain(namespace) and hosts.connections_max(namespace) is None:
             self._finish_opening(vhost)
         else:
-            self._run_control(self._open_within_limit, method)
+            self._run_control(self._open_after_checks, method)
 
-    async def _open_within_limit(self, method: m.ConnectionOpen) -> None:
+    async def _open_after_checks(self, method: m.ConnectionOpen) -> None:
         vhost = method.virtual_host
+        hosts = self.parts.api.virtual_hosts
+        namespace = namespace_of(vhost)
+        is_listed = vhost in self.server.node.config.amqp_virtual_hosts
         try:
-            async with self.parts.api.virtual_hosts.opening(
-                namespace_of(vhost), self.new_context()
-            ):
+            if not (is_listed or await hosts.may_open(namespace, self.new_context())):
+                raise not_allowed(f"vhost {vhost} not found")
+            async with hosts.opening(namespace, self.new_context()):
                 if self._phase is _ConnectionPhase.OPENING:
                     self._finish_opening(vhost)
         except RequestRefused as refused:

@@ -311,7 +311,7 @@ class Amqp10Connection(PhasedConnection):
         if self.server.is_stopping:
             raise Amqp10Error(Condition.CONNECTION_FORCED, SHUTDOWN)
         reply = negotiation.answer_to(wanted, node)
-        namespace = negotiation.namespace_for(wanted, node)
+        namespace = await negotiation.namespace_for(wanted, node, self.new_context())
         async with node.api.virtual_hosts.opening(namespace, self.new_context()):
             self._namespace = self.context.namespace = namespace
         self.on_logged_in()

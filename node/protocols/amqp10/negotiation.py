@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 
 from node.api.admin.connections.calls import client_text
+from node.api.context import RequestContext
 from node.protocols.amqp import handshake
 from node.protocols.amqp.errors import AmqpError, ReplyCode
 from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, HEARTBEAT_S
@@ -114,12 +115,15 @@ def container_id(node: ServerParts) -> str:
     return handshake.node_name(node.api.admin.topology.node_of(node.config.node_id))
 
 
-def namespace_for(wanted: p.Open, node: ServerParts) -> str:
+async def namespace_for(wanted: p.Open, node: ServerParts, context: RequestContext) -> str:
     """Most clients send the host that they have connected to, which selects no virtual host."""
     hostname = wanted.hostname or ""
     vhost = hostname.removeprefix(_VHOST_PREFIX) if hostname.startswith(_VHOST_PREFIX) else "/"
-    listed = node.config.amqp_virtual_hosts  # If it is empty, any is allowed.
-    if not vhost or (listed and vhost not in listed):
+    if listed := node.config.amqp_virtual_hosts:
+        exists = vhost in listed
+    else:
+        exists = bool(vhost) and await node.api.virtual_hosts.may_open(namespace_of(vhost), context)
+    if not exists:
         raise Amqp10Error(Condition.NOT_FOUND, f"vhost {vhost} not found")
     return namespace_of(vhost)
 

@@ -83,6 +83,24 @@ async def test_users_without_a_right_cannot_use_up_the_connections(cluster, api)
     await cluster.connect(**ADA)
 
 
+@with_shop
+async def test_a_virtual_host_must_be_defined_or_in_use_once_any_is_defined(cluster, api):
+    misspelled = ROOT | {"vhost": "shpo"}
+    with closes("connection", 530, "vhost shpo not found"):
+        await cluster.connect(**misspelled)
+    with pytest.raises(Ended, match="vhost shpo not found"):
+        await cluster.connect10(**misspelled)
+    await api.put("users/ada", tags="")
+    await Secured(cluster).topic("stored/events")
+    await Secured(cluster).grant("ada", "consume granted/events")
+    for vhost in ("/", "shop", "stored", "granted"):
+        await cluster.connect(**ROOT | {"vhost": vhost})
+        await cluster.connect10(**ROOT | {"vhost": vhost})
+    await api.require("DELETE", "vhosts/shop")
+    await cluster.connect(**misspelled)
+    await cluster.connect10(**misspelled)
+
+
 async def furnish(api, vhost):
     await api.put(f"vhosts/{vhost}")
     await api.put(f"permissions/{vhost}/ada", **dict.fromkeys(ALL, "^(q|x)"))
