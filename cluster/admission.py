@@ -12,6 +12,7 @@ A node therefore examines each process that it has not admitted yet, before it r
     it has a new address, and data from before the last start
         of the process that was admitted                          -> refuse it as a duplicate
     it is a worker at a new address, where worker 0 is not yet    -> refuse it for now
+    its data lacks a run that this node has seen (runs.py)        -> refuse it as restored
     otherwise                                                     -> admit it
 
 For example, node 3 runs at 10.0.0.3 and its clone starts at 10.0.0.9. Node 1 greets 10.0.0.3, gets
@@ -32,9 +33,10 @@ from dataclasses import dataclass
 from cluster.controller.catalog import Catalog
 from cluster.founding import GREET, REGISTER
 from cluster.host import Host
-from cluster.identity import DUPLICATE_NODE, Identity
+from cluster.identity import DUPLICATE_NODE, RESTORED_NODE, Identity
 from cluster.interfaces import Peer, PeerError
 from cluster.member_directory import MemberDirectory
+from cluster.runs import Runs
 from cluster.v1 import calls_pb2 as pb
 from cluster.worker_address import certified_id, split_endpoint
 
@@ -66,7 +68,9 @@ class Admission:
         catalog: Catalog,
         directory: MemberDirectory,
         initial_peers: Mapping[int, str],
+        runs: Runs,
     ) -> None:
+        self._runs = runs
         self._identity = identity
         self._host = host
         self._catalog = catalog
@@ -88,6 +92,9 @@ class Admission:
             if reason := await self._examine(peer):
                 self._note_duplicate(peer, source, reason)
                 raise PeerError(DUPLICATE_NODE, reason)
+            if self._runs.is_restored(peer):
+                raise PeerError(RESTORED_NODE, self._restored_text(peer))
+            self._runs.note_admitted(peer)
             self._admitted[peer.node_id] = peer
 
     def warnings(self) -> list[str]:
@@ -95,6 +102,13 @@ class Admission:
         since = asyncio.get_running_loop().time() - REPORTED_FOR_S
         recent = (one.warning for one in self._duplicates.values() if one.refused_at > since)
         return list(dict.fromkeys(recent))
+
+    def _restored_text(self, peer: Peer) -> str:
+        machine_of = self._catalog.machine_of
+        return (
+            f"node {machine_of(peer.node_id)} has been restored from a copy of its data: node"
+            f" {machine_of(self._identity.node_id)} has seen it run since the copy was made"
+        )
 
     def _is_replaced(self, peer: Peer) -> bool:
         has_successor = self._catalog.member(peer.node_id) is not None
@@ -138,7 +152,7 @@ class Admission:
             return ""
         if peer.boot_id in self._duplicates:
             return self._duplicates[peer.boot_id].reason
-        if admitted is not None and 0 < peer.starts <= admitted.starts:
+        if admitted is not None and 0 < peer.run.starts <= admitted.run.starts:
             address, _ = split_endpoint(admitted.endpoint)
             return f"that node has run at {address} since this data was copied"
         return ""

@@ -39,7 +39,7 @@ from cluster.group import OF_ONE_GROUP, Group
 from cluster.hand_over import hand_over_leaderships
 from cluster.host import Host
 from cluster.host_options import HostOptions
-from cluster.identity import Identity
+from cluster.identity import RESTORED_NODE, Identity
 from cluster.initial_peers import InitialPeers
 from cluster.interfaces import (
     CatchUpChunk,
@@ -75,6 +75,7 @@ from cluster.recovery import Recovery, RecoveryRefused
 from cluster.registration import NotAMember, Registration
 from cluster.resumption import ControllerReplaced, Resumption
 from cluster.running_clock import RunningClock
+from cluster.runs import NodeRestored, Runs, begin_run
 from cluster.space import Claim, NotEnoughSpace, Purpose, SpaceAccount
 from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
@@ -103,6 +104,7 @@ __all__ = [
     "Leadership",
     "Membership",
     "MistakenFounding",
+    "NodeRestored",
     "NotAMember",
     "NotEnoughSpace",
     "NotLeader",
@@ -128,6 +130,7 @@ __all__ = [
     "Transferring",
     "Transfers",
     "UnknownMachineVersion",
+    "begin_run",
     "peer_method",
 ]
 
@@ -226,9 +229,8 @@ class Cluster:
         self.recovery = Recovery(host, self.controller)
         self.readiness = Readiness(host, self.controller)
         self._directory = MemberDirectory(host, self.catalog, bootstrap.initial_peers)
-        self.admission = Admission(
-            bootstrap.identity, host, self.catalog, self._directory, bootstrap.initial_peers
-        )
+        self._runs = Runs(bootstrap.identity, host, self.controller, platform.failed)
+        self.admission = self._new_admission()
         self._duplicates = Duplicates(
             bootstrap.identity.label, host, self._write_membership, platform.failed
         )
@@ -248,6 +250,11 @@ class Cluster:
         self._leader_reach = LeaderReach(host, self.machine, self.driver.ask_transfer)
         self.machine.on_change(self._catalog_changed)
         self.calls.serve(REGISTER, self._register)
+
+    def _new_admission(self) -> Admission:
+        identity = self._bootstrap.identity
+        peers = self._bootstrap.initial_peers
+        return Admission(identity, self.host, self.catalog, self._directory, peers, self._runs)
 
     def _new_host(self) -> Host:
         platform = self.platform
@@ -310,6 +317,7 @@ class Cluster:
         self._tasks.start(watch_reach(self.host, self.catalog, self.me.peer_endpoint), name="reach")
         self._tasks.start(self._directory.seek_unreached(), name="directory")
         self._tasks.start(self._claims.run(), name="claims")
+        self._tasks.start(self._runs.count_periods(), name="periods")
         self._tasks.start(self.driver.run(), name="driver")
         self._tasks.start(self.reconciler.run(), name="reconciler")
         self._tasks.start(self._balance.run(), name="leader-balance")
@@ -697,9 +705,12 @@ class Cluster:
     async def admit(self, peer: Peer, source: str, method: str) -> None:
         await self.admission.admit(peer, source, method)
 
-    def refused_as_duplicate(self, reason: str) -> None:
+    def refused(self, error: PeerError) -> None:
         assert self._founding.membership is not None, "only members open streams"
-        self._duplicates.refused(self._founding.membership, reason)
+        if error.code == RESTORED_NODE:
+            self._runs.refused(error.message)
+        else:
+            self._duplicates.refused(self._founding.membership, error.message)
 
     def receive(self, peer: Peer, envelope: Envelope) -> None:
         if self._directory.known.get(peer.node_id) != peer.endpoint:

@@ -10,7 +10,7 @@ import asyncio
 
 from google.protobuf.message import DecodeError
 
-from cluster.interfaces import Peer, PeerError
+from cluster.interfaces import Peer, PeerError, Run
 from cluster.v1 import peer_pb2 as pb
 
 PROTOCOL = 1
@@ -19,7 +19,10 @@ GOOD, REFUSED = b"\0", b"\1"
 OPEN_METHODS_PREFIX = "founding."
 GREET_METHOD = "founding.greet"
 _NO_CLUSTER_YET = "has no cluster yet"
-DUPLICATE_NODE = "DUPLICATE_NODE"  # the code of a refusal; see admission.py
+# The codes with which admission.py refuses a process.
+DUPLICATE_NODE = "DUPLICATE_NODE"
+RESTORED_NODE = "RESTORED_NODE"
+ADMISSION_REFUSALS = (DUPLICATE_NODE, RESTORED_NODE)
 CLAIM_METHOD = "founding.claim"  # the only call that is allowed between different clusters
 
 
@@ -27,8 +30,8 @@ class Identity:
     """This node's identity, and the `endpoint` at which its peers reach it.
 
     `cluster_id` is "" until the node has founded or joined a cluster. It is set once, which starts
-    the Raft streams. The other fields are fixed for the life of the process. Nodes with different
-    labels exchange nothing, even if their data has one cluster id.
+    the Raft streams. `run` is set before the node contacts its peers, and the other fields are
+    fixed. Nodes with different labels exchange nothing, even if their data has one cluster id.
     """
 
     def __init__(
@@ -40,14 +43,13 @@ class Identity:
         endpoint: str = "",
         cluster_id: str = "",
         label: str = "",
-        starts: int = 0,
     ) -> None:
         self.node_id = node_id
         self.incarnation = incarnation
         self.boot_id = boot_id
         self.endpoint = endpoint
         self.label = label
-        self.starts = starts
+        self.run = Run()
         self._cluster_id = ""
         self.has_cluster = asyncio.Event()
         if cluster_id:
@@ -66,7 +68,7 @@ class Identity:
 
     @property
     def peer(self) -> Peer:
-        return Peer(self.node_id, self.incarnation, self.boot_id, self.endpoint, self.starts)
+        return Peer(self.node_id, self.incarnation, self.boot_id, self.endpoint, self.run)
 
     @property
     def _labelled_cluster_id(self) -> str:
@@ -85,7 +87,9 @@ class Identity:
             boot_id=self.boot_id,
             endpoint=self.endpoint,
             to_node_id=to_node_id,
-            starts=self.starts,
+            starts=self.run.starts,
+            former_boot_ids=self.run.former_boot_ids,
+            periods=self.run.periods,
             cluster_label=self.label,
         ).SerializeToString()
 
@@ -106,7 +110,8 @@ class Identity:
             raise PeerError(
                 "WRONG_NODE", f"this is node {self.node_id}, not node {hello.to_node_id}"
             )
-        return Peer(hello.node_id, hello.incarnation, hello.boot_id, hello.endpoint, hello.starts)
+        run = Run(hello.starts, tuple(hello.former_boot_ids), hello.periods)
+        return Peer(hello.node_id, hello.incarnation, hello.boot_id, hello.endpoint, run)
 
     def is_member(self, hello: pb.Hello) -> bool:
         """Returns whether `hello` comes from a node of the same cluster."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from cluster.pages import PageStore, PageUsage
 
@@ -499,19 +499,26 @@ class Machine(Protocol):
         leader's term and any `due_upgrade` have been applied."""
 
 
+class Run(NamedTuple):
+    """What a node's data recorded at its start (runs.py). 0 means that its release does not say."""
+
+    starts: int = 0  # with this data, including this one
+    former_boot_ids: tuple[str, ...] = ()  # latest first
+    periods: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Peer:
     """One process of a node, as its peers see it.
 
     `boot_id` changes with every start. `endpoint` is the peer address that the node advertises.
-    `starts` counts the starts with this data, and is 0 if the node's release does not report it.
     """
 
     node_id: int
     incarnation: str
     boot_id: str
     endpoint: str = ""
-    starts: int = 0
+    run: Run = Run()  # noqa: RUF009
 
 
 @dataclass(frozen=True, slots=True)
@@ -622,8 +629,8 @@ class Receiver(Protocol):
         """Raises PeerError if the process must not act as its node. Each stream and request of a
         member waits for this. `source` is its host, and `method` is empty except for calls."""
 
-    def refused_as_duplicate(self, reason: str) -> None:
-        """Reports that a peer has admitted another process in place of this one."""
+    def refused(self, error: PeerError) -> None:
+        """Reports that a peer does not admit this process, with a code of ADMISSION_REFUSALS."""
 
     def receive(self, peer: Peer, envelope: Envelope) -> None: ...
     def peer_connected(self, node_id: int) -> None:

@@ -53,7 +53,9 @@ class Recovery:
         host.calls.serve(_PROBE, self._probe)
         host.calls.serve(_GO_ON, self._serve_go_on)
 
-    async def choose(self, group_id: int, *, lost_nodes: Collection[int] = ()) -> int:
+    async def choose(
+        self, group_id: int, *, lost_nodes: Collection[int] = (), accepts_damage: bool = True
+    ) -> int:
         """Returns the node with the most up-to-date surviving replica. Raises RecoveryRefused.
 
         `lost_nodes` lists the nodes that will never return, and applies to the controller group.
@@ -77,6 +79,9 @@ class Recovery:
         )
         if 2 * voters > len(row.observed.voters):
             raise RecoveryRefused("a majority of its replicas is there: they will elect a leader")
+        is_damaged = any(end.is_salvaged and not end.is_restored for end in stored.values())
+        if is_damaged and not accepts_damage:
+            raise RecoveryRefused("a replica of it is from a damaged disk")
         if trusted:  # They keep their logs, which a rebuilt replica could not continue.
             stored = {node_id: end for node_id, end in stored.items() if not end.is_rebuilt}
         # Any worker may be the one that has the controller's longest log. It then votes until the
@@ -147,6 +152,7 @@ class Recovery:
         if group.is_salvaged:
             row = self._host.salvage_marks.row(group.replica_id)
             end.is_salvaged, end.is_rebuilt, end.lost_entries = True, *row[1:]
+            end.is_restored = self._host.salvage_marks.is_restored
         return end
 
     async def _serve_go_on(self, request: pb.RecoveryRequest) -> Empty:

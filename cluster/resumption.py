@@ -1,7 +1,8 @@
 """Returns a node with salvaged replicas (salvaged.py) to normal service.
 
 A group that has a leader provides a new copy. A group whose replicas are all on this machine has no
-better copy to wait for, and is recovered. Any other group waits for an operator.
+better copy to wait for, and is recovered. The same holds after a restore of several nodes, once all
+replicas of the group have reported their logs. Any other group waits for an operator.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from cluster.tasks import TaskGroup
 from cluster.v1 import calls_pb2 as pb
 
 _CONFIRM = peer_method("resumption.confirm", pb.RecoveryRequest, Empty)
+_TAKE_OVER = peer_method("resumption.take_over", pb.RecoveryRequest, Empty)
 _CONFIRM_TIMEOUT_S = 3.0
 _INTERVAL_S = 0.1
 _AT_ONCE = 64
@@ -45,7 +47,9 @@ class Resumption:
         self._controller = controller
         self._catalog = controller.catalog
         self._recovery = recovery
+        self._taking_over: set[int] = set()  # group ids
         host.calls.serve(_CONFIRM, self._confirm_leadership)
+        host.calls.serve(_TAKE_OVER, self._take_over)
 
     async def resume_controller(self, *, has_peers: bool) -> int:
         """Returns 0 when the catalog is current, or the id of the replica to restart with.
@@ -62,6 +66,7 @@ class Resumption:
                     return await self._replace_controller_replica()
                 if not (has_peers or self._me.parent_id):
                     await self._recover_if_local(CONTROLLER_GROUP_ID)
+                await self._recover_if_restored(CONTROLLER_GROUP_ID)
             await asyncio.sleep(_INTERVAL_S)
         return 0
 
@@ -93,7 +98,13 @@ class Resumption:
     def _is_due(self, group: Group) -> bool:
         row = self._catalog.group(group.group_id)
         is_led = self._host.peers.leader_of(group.group_id) is not None
-        return group.is_salvaged and row is not None and (is_led or self._is_local(row))
+        if not group.is_salvaged or row is None:
+            return False
+        return is_led or self._is_local(row) or self._is_restored_and_complete(row)
+
+    def _is_restored_and_complete(self, row: CatalogGroup) -> bool:
+        are_alive = (self._host.node_alive(replica.node_id) for replica in row.replicas)
+        return self._host.salvage_marks.is_restored and all(are_alive)
 
     def _is_local(self, row: CatalogGroup) -> bool:
         machines = {self._catalog.machine_of(replica.node_id) for replica in row.replicas}
@@ -108,6 +119,7 @@ class Resumption:
                 await self._controller.propose(command)
             else:
                 await self._recover_if_local(group.group_id)
+                await self._recover_if_restored(group.group_id)
 
     async def _replace_controller_replica(self) -> int:
         """The local catalog no longer advances, and may even have the wrong id for the replica."""
@@ -136,10 +148,37 @@ class Resumption:
         return Empty()
 
     async def _recover_if_local(self, group_id: int) -> None:
-        row, is_controller = self._catalog.group(group_id), group_id == CONTROLLER_GROUP_ID
-        if row is None or not self._is_local(row):
+        row = self._catalog.group(group_id)
+        if row is not None and self._is_local(row):
+            await self._recover(group_id, await self._recovery.choose(group_id))
+
+    async def _recover_if_restored(self, group_id: int) -> None:
+        row = self._catalog.group(group_id)
+        if row is None or self._is_local(row) or not self._is_restored_and_complete(row):
             return
-        node_id = await self._recovery.choose(group_id)
-        if not is_controller:
+        node_id = await self._recovery.choose(group_id, accepts_damage=False)
+        request = pb.RecoveryRequest(group_id=group_id)
+        await self._host.calls.ask_member(node_id, _TAKE_OVER, request, _CONFIRM_TIMEOUT_S)
+
+    async def _take_over(self, request: pb.RecoveryRequest) -> Empty:
+        """Recovers the local replica if this node chooses it too. Raises PeerError.
+
+        The caller's catalog is from an old copy, and may lack replicas that have more entries.
+        """
+        group_id = request.group_id
+        if group_id in self._taking_over:
+            return Empty()
+        self._taking_over.add(group_id)
+        try:
+            if await self._recovery.choose(group_id, accepts_damage=False) == self._me.node_id:
+                await self._recover(group_id, self._me.node_id)
+        except (ControllerUnavailable, RecoveryRefused) as error:
+            raise PeerError("BUSY", str(error)) from error
+        finally:
+            self._taking_over.remove(group_id)
+        return Empty()
+
+    async def _recover(self, group_id: int, node_id: int) -> None:
+        if group_id != CONTROLLER_GROUP_ID:
             await self._controller.propose(c.NoteRecovery(group_id=group_id))
         await self._recovery.go_on(group_id, node_id)

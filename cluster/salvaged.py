@@ -1,7 +1,7 @@
-"""Keeps replicas that were salvaged from a damaged disk out of their groups.
+"""Keeps replicas from a damaged disk, or from a restored one (runs.py), out of their groups.
 
-Such a replica may have forgotten entries that it acknowledged and votes that it cast. It therefore
-neither campaigns nor answers Raft messages. That ends in one of two ways:
+Such a *salvaged* replica may have forgotten entries that it acknowledged and votes that it cast. It
+therefore neither campaigns nor answers Raft messages. That ends in one of two ways:
 
 - Its group has a leader. The catalog then replaces it with a new, empty replica on the same node.
 - A forced recovery chooses it as the best surviving copy (recovery.py).
@@ -21,6 +21,7 @@ from cluster.interfaces import Engine, WriteBatch
 
 _PREFIX = b"\xff" * 8 + b"v"  # outside every group's key range; see node/store/storage/keys.py
 _PREFIX_END = b"\xff" * 8 + b"w"
+_RESTORED = _PREFIX + b"r"
 _EVERY_ID = 2**64 - 1
 _NEVER = 2**64 - 1
 _ROW = struct.Struct("<Q?Q")
@@ -51,6 +52,13 @@ class SalvageMarks:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.below = int.from_bytes(engine.get(_PREFIX) or b"")
+        self.is_restored = engine.get(_RESTORED) is not None  # The replicas are old, but undamaged.
+
+    def mark_restored(self, batch: WriteBatch) -> None:
+        """Marks all replicas from the next start on, unless a salvage has just done that."""
+        if not self.covers_every_id:
+            mark_salvaged(batch, {})
+            batch.put(_RESTORED, b"\1")
 
     @property
     def covers_every_id(self) -> bool:

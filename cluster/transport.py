@@ -20,7 +20,13 @@ from collections.abc import AsyncIterator, Callable
 from google.protobuf.message import DecodeError
 
 from cluster.frames import Frames, address_of, connect
-from cluster.identity import DUPLICATE_NODE, GREET_METHOD, Identity, answer_of, is_from_empty_node
+from cluster.identity import (
+    ADMISSION_REFUSALS,
+    GREET_METHOD,
+    Identity,
+    answer_of,
+    is_from_empty_node,
+)
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
 from cluster.lookups import Lookups
 from cluster.multiplexer import Multiplexer
@@ -384,8 +390,8 @@ class _PeerLink:
             else:
                 pause_s = REFUSED_BACKOFF_S
             self._record_trouble(trouble)
-            if trouble is not None and trouble.code == DUPLICATE_NODE:
-                self._transport.receiver.refused_as_duplicate(trouble.message)
+            if trouble is not None and trouble.code in ADMISSION_REFUSALS:
+                self._transport.receiver.refused(trouble)
             await asyncio.sleep(pause_s * self._transport.randomness.uniform(0.5, 1.0))
 
     async def _connect_stream(self) -> PeerError | None:

@@ -28,11 +28,13 @@ from cluster.api import (
     ControllerReplaced,
     HostOptions,
     MistakenFounding,
+    NodeRestored,
     NotAMember,
     PeerTooOld,
     Platform,
     RaftOptions,
     UnknownMachineVersion,
+    begin_run,
 )
 from cluster.controller import commands as c
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -104,7 +106,6 @@ from node.store.storage.folder import (
 )
 from node.store.storage.reclaim import ReclaimOptions
 from node.store.storage.spill_files import SpillFolder
-from node.store.storage.starts import count_start
 from node.store.tiering.remote import RemoteStore, ThreadedStore
 
 logger = logging.getLogger(__name__)
@@ -574,7 +575,7 @@ def _change_before_restart(
         return partial(DataFolder.set_aside, reason=reason)
     if isinstance(error, salvage.Prepared):
         return error.install
-    return (lambda _: None) if isinstance(error, ControllerReplaced) else None
+    return (lambda _: None) if isinstance(error, ControllerReplaced | NodeRestored) else None
 
 
 def stopped_by(error: BaseException, config: NodeConfig) -> startup.StartupError:
@@ -642,14 +643,16 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
 
 async def _new_identity(config: NodeConfig, folder: DataFolder) -> Identity:
     """Returns the identity of this run. Raises StorageError."""
-    return Identity(
+    identity = Identity(
         node_id=config.node_id,
         incarnation=folder.incarnation,
         boot_id=secrets.token_hex(8),
         endpoint=config.peer_advertise,
         label=config.cluster_label,
-        starts=await count_start(folder.engine),
     )
+    begin_run(folder.engine, identity)
+    await folder.engine.sync()
+    return identity
 
 
 def _announcement(config: NodeConfig, incarnation: str, *, is_retiring: bool) -> c.Announcement:

@@ -16,9 +16,11 @@ from cluster.api import (
     Changes,
     ControllerReplaced,
     HostOptions,
+    NodeRestored,
     NotAMember,
     Platform,
     RaftOptions,
+    begin_run,
 )
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
@@ -107,11 +109,13 @@ class SimNode:
         assert self.broker is None, f"node {self.node_id} runs already"
         self.runs = run = self.runs + 1
         identity = self._identity()
+        begin_run(self.engine, identity)
+        self._sync_start()
 
         def task_failed(name: str, error: BaseException) -> None:
             if self.parent_id and type(error) is NotAMember:
                 return  # its machine deletes it
-            if isinstance(error, ControllerReplaced):
+            if isinstance(error, ControllerReplaced | NodeRestored):
                 self._restarting = asyncio.get_running_loop().create_task(self._restart(run))
             elif run != self.crashed_run:  # else: no process is there to fail any more
                 self.cluster.task_failed(f"{name} of node {self.node_id}", error)
@@ -159,6 +163,9 @@ class SimNode:
 
         self.starting = asyncio.get_running_loop().create_task(start(self.broker))
 
+    def _sync_start(self) -> None:
+        self.engine.sync_at_once()
+
     def _new_broker(self, platform: Platform, bootstrap: Bootstrap) -> Broker:
         options, fingerprint = self.cluster.options, f"{self.incarnation}/{self.copies}"
         if (self.parent_id or self.node_id) in self.cluster.leading_last:
@@ -172,7 +179,6 @@ class SimNode:
             boot_id=f"{self.incarnation}.{self.runs}@{self.listens_elsewhere or self.endpoint}",
             endpoint=self.endpoint,
             label=self.cluster_label,
-            starts=self.runs,
         )
 
     def _announcement(self) -> c.Announcement:

@@ -56,8 +56,23 @@ def _copy_disk(original, node):
     node.incarnation = original.incarnation
     node.cluster_id = original.cluster_id
     node.copies = original.copies
+    _write_rows(node, snapshot_of(original))
+
+
+def snapshot_of(node):
+    return list(node.engine.scan(b"", b"\xff" * 16))
+
+
+async def restore(node, snapshot):
+    """Replaces the disk of a stopped node."""
+    node.engine = node.cluster.new_engine()
+    _write_rows(node, snapshot)
+    await node.engine.sync()
+
+
+def _write_rows(node, rows):
     batch = node.engine.new_batch()
-    for key, value in original.engine.scan(b"", b"\xff" * 16):
+    for key, value in rows:
         batch.put(key, value)
     node.engine.write(batch)
 

@@ -278,6 +278,10 @@ class MemoryEngine:
             self._syncing = False
         self._end_sync(number)
 
+    def sync_at_once(self) -> None:
+        """Stands for a flush that a process finishes before the simulation of its run begins."""
+        self.durable_number = self.commit_number
+
     def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
         self._write_open_batch()
         loop, number = asyncio.get_running_loop(), self.commit_number

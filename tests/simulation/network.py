@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from cluster.identity import DUPLICATE_NODE, GREET_METHOD, Identity, decode_hello
+from cluster.identity import ADMISSION_REFUSALS, GREET_METHOD, Identity, decode_hello
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
 from cluster.peer_server import closing
 from cluster.tasks import FailureReader, TaskGroup
@@ -427,8 +427,8 @@ class SimTransport:
             target.accept(stream)
         except PeerError as error:
             self._refusals[node_id] = error
-            if error.code == DUPLICATE_NODE:
-                self.receiver.refused_as_duplicate(error.message)
+            if error.code in ADMISSION_REFUSALS:
+                self.receiver.refused(error)
             return None
         self._refusals.pop(node_id, None)
         try:

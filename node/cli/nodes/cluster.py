@@ -353,7 +353,7 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         if node.salvaged_replicas:
             problems.append(
                 f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
-                " from a damaged disk. If they have no leader, see"
+                " from a damaged or restored disk. If they have no leader, see"
                 " `quorumq cluster recover --all --dry-run`"
             )
         if node.state == pb.NODE_STATE_ACTIVE and abs(node.clock_skew_ms) > _CLOCK_SKEW_MS_MAX:

@@ -20,7 +20,8 @@
 
     ff ff ff ff ff ff ff ff | n           the number of the last batch written
     ff ff ff ff ff ff ff ff | k           the id of the key that seals the values (value_cipher.py)
-    ff ff ff ff ff ff ff ff | b           how often the node has started (starts.py)
+    ff ff ff ff ff ff ff ff | b           how often the node has started (cluster/runs.py)
+    ff ff ff ff ff ff ff ff | r node u64  the latest run of this node or a peer (cluster/runs.py)
     ff ff ff ff ff ff ff ff | t           the node's time and uptime
     ff ff ff ff ff ff ff ff | v ...       which replicas were salvaged (cluster/salvaged.py)
     ff ff ff ff ff ff ff ff | s  ...      a point of the history: step u32, index in its ring u32
@@ -56,7 +57,6 @@ REFERENCE = b"k"  # among the pages of an instance, like RECORD and ENTRY
 PAGE_TREE = b"\xfe"  # the prefix of the tree's nodes, which sorts after the name of every page
 
 COMMIT_NUMBER = b"\xff" * 8 + b"n"
-STARTS = b"\xff" * 8 + b"b"
 UPTIME = b"\xff" * 8 + b"t"
 HISTORY = b"\xff" * 8 + b"s"
 

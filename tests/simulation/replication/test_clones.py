@@ -150,7 +150,7 @@ async def test_a_clone_that_ignores_its_refusal_stays_out_while_the_original_res
     async with cloned(cluster, 3) as site:
         clone = site.nodes[3]
         clone.start()
-        clone.broker.cluster.refused_as_duplicate = lambda *_: None
+        clone.broker.cluster.refused = lambda *_: None
         await asyncio.sleep(1)
         await cluster.nodes[3].stop()
         await asyncio.sleep(3)

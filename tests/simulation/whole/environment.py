@@ -60,6 +60,10 @@ class WholeNode(ProtocolNode):
             self._small_disk.attach(self.node_id, self.engine)
         with self._opened_disk(self.runs + 1):
             super().start()
+        self.engine.sync_at_once()
+
+    def _sync_start(self):
+        """`start` does that, when `engine` is the disk again."""
 
     async def salvage(self):
         with self._opened_disk(self.runs):

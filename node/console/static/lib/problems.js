@@ -244,7 +244,7 @@ export function* nodeProblems(node, sample) {
   }
   if (node.salvaged_replicas) {
     const advice = "If they have no leader, see quorumq cluster recover --all --dry-run.";
-    yield problem("critical", `${name} has replicas from a damaged disk`, advice);
+    yield problem("critical", `${name} has replicas from a damaged or restored disk`, advice);
   }
   for (const aside of node.set_aside) {
     const found = aside.findings.length ? ` The salvage found: ${aside.findings.join("; ")}.` : "";
