@@ -118,3 +118,4 @@ SNS: Final = 28  # A binding can outlive its queue, and exchanges and bindings c
 KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.
 
 CONSENT: Final = 30  # A purge ends where its preview has, and a move can empty a single queue.
+UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspects too.

@@ -15,6 +15,7 @@ type assignment struct {
 	records         []*Delivery // Those that are not committed, in order.
 	acked           int         // The number of leading records that are acknowledged.
 	next            int64       // Everything before it has arrived.
+	unreadableEnd   int64       // The offset after the last batch that could not be decoded.
 	committed       int64
 	sent            int64 // The last position sent on this stream.
 	sentEver        int64 // The highest position sent on any stream.

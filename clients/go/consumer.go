@@ -300,7 +300,7 @@ func (c *Consumer) awaitRecords(ctx context.Context, demand int) {
 func (c *Consumer) handOut(d *Delivery) bool {
 	d.takenAt, c.isActive = time.Now(), true
 	if c.isQueue && c.session.hasExpired(d, d.takenAt) {
-		c.settle(d, releaseAction) // The broker then drops it or makes it a dead letter.
+		c.settle(d, unseenAction) // The broker then drops it or makes it a dead letter.
 		return false
 	}
 	c.move(d, taken)

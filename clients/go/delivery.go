@@ -50,6 +50,8 @@ const (
 var (
 	ackAction     = &pb.Settlement{Action: &pb.Settlement_Ack{Ack: &pb.Acknowledge{}}}
 	releaseAction = &pb.Settlement{Action: &pb.Settlement_Release{Release: &pb.Release{}}}
+	// unseenAction releases a record that the program has not received, which therefore uses no attempt.
+	unseenAction = &pb.Settlement{Action: &pb.Settlement_Release{Release: &pb.Release{Undelivered: true}}}
 )
 
 func retryAction(delayMs *int64, reason string) *pb.Settlement {

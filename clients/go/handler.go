@@ -132,7 +132,7 @@ func (c *Consumer) mayStart(d *Delivery) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if d.state == taken && c.phase >= stopped {
-		c.settle(d, releaseAction)
+		c.settle(d, unseenAction)
 	}
 	return d.state == taken && c.handOut(d)
 }

@@ -90,18 +90,22 @@ func (c *Consumer) takeStream(delivery *pb.Delivery, batch receivedBatch, damage
 	if a == nil || a.generation != delivery.Generation || c.phase >= stopped || int64(delivery.NextOffset) <= a.next {
 		return
 	}
+	if a.next < a.unreadableEnd && a.unreadableEnd <= int64(delivery.BaseOffset) {
+		return // Its commit would skip the unreadable records.
+	}
 	if damage != nil {
+		a.unreadableEnd = int64(delivery.NextOffset)
 		c.putError(damage.at("partition %d, offset %d", delivery.Partition, a.next))
+		return
+	}
+	l := c.newLease(batch, wholeRange(delivery), a.next, now)
+	for i := range l.records {
+		a.records = append(a.records, &l.records[i])
+	}
+	if c.admit(l); a.withheld == nil {
+		c.put(l)
 	} else {
-		l := c.newLease(batch, wholeRange(delivery), a.next, now)
-		for i := range l.records {
-			a.records = append(a.records, &l.records[i])
-		}
-		if c.admit(l); a.withheld == nil {
-			c.put(l)
-		} else {
-			a.withheld = append(a.withheld, l)
-		}
+		a.withheld = append(a.withheld, l)
 	}
 	a.next = int64(delivery.NextOffset)
 	if len(a.records) == 0 { // No acknowledgement will prompt the commit of the gap.
@@ -211,7 +215,7 @@ func (c *Consumer) releaseBuffered() {
 	for _, entry := range c.entries {
 		for i := range entry.records {
 			if d := &entry.records[i]; d.state == buffered {
-				c.settle(d, releaseAction)
+				c.settle(d, unseenAction)
 			}
 		}
 	}

@@ -37,7 +37,8 @@ type Reader struct {
 
 	mu        sync.Mutex
 	positions map[int]int64
-	current   fetched // The event whose records are being handed out.
+	skipped   map[int]int64 // The first offset of each partition that could not be read.
+	current   fetched       // The event whose records are being handed out.
 	batch     receivedBatch
 	index     int
 }
@@ -63,7 +64,8 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 		f.layout = &pb.PartitionsAdded{PartitionEpoch: metadata.PartitionEpoch, Growths: metadata.Growths}
 		f.partitions, f.passed = int(metadata.PartitionCount), map[int]int64{}
 	}
-	r := &Reader{client: c, topic: topic, fetcher: f, positions: maps.Clone(f.next), done: make(chan struct{})}
+	r := &Reader{client: c, topic: topic, fetcher: f, done: make(chan struct{})}
+	r.positions, r.skipped = maps.Clone(f.next), map[int]int64{}
 	err = c.register(r, func(context.Context) error { return r.Close() }, func() {
 		f.ctx, r.cancel = context.WithCancel(c.cluster.ctx)
 		go func() {
@@ -200,6 +202,9 @@ func (r *Reader) begin(event fetched) *Error {
 	for r.index < len(batch.records) && batch.offset(r.index) < event.first {
 		r.index++
 	}
+	if _, ok := r.skipped[event.partition]; !ok && err != nil && event.first < event.next {
+		r.skipped[event.partition] = event.first
+	}
 	if event.isAdded || !r.hasRecord() && event.next > r.positions[event.partition] {
 		r.positions[event.partition] = event.next
 	}
@@ -232,10 +237,15 @@ func (r *Reader) Positions() map[int]int64 {
 	return maps.Clone(r.positions)
 }
 
-// Commit stores the reader's positions in a stream subscription. It also works after [Reader.Close].
+// Commit stores the reader's positions in a stream subscription, but none beyond a record that was skipped. It also
+// works after [Reader.Close].
 func (r *Reader) Commit(ctx context.Context, subscription string) error {
 	request := &pb.CommitRequest{Topic: r.topic, TopicId: &r.fetcher.topicID, Subscription: subscription}
-	for partition, position := range r.Positions() {
+	r.mu.Lock()
+	positions := maps.Clone(r.positions)
+	maps.Copy(positions, r.skipped)
+	r.mu.Unlock()
+	for partition, position := range positions {
 		request.Positions = append(request.Positions, &pb.CommitPosition{Partition: uint32(partition), Position: uint64(position)})
 	}
 	_, err := r.client.cluster.messaging.Commit(ctx, request)

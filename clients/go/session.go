@@ -125,9 +125,7 @@ func (c consumeStream) openingRequests() []*pb.ConsumeRequest {
 	if s.id != "" {
 		open.SessionId = new(s.id)
 	}
-	for partition, last := range s.lastLeases {
-		open.LastLeaseIds = append(open.LastLeaseIds, &pb.LastLease{Partition: partition, LeaseId: last.id})
-	}
+	open.LastLeaseIds = s.lastLeaseIDs()
 	c.sendBy(time.Now())
 	return append([]*pb.ConsumeRequest{{Command: &pb.ConsumeRequest_Open{Open: open}}}, c.settler.resend(time.Now())...)
 }
@@ -177,7 +175,8 @@ func (c consumeStream) nextRequests(began, heartbeatAt time.Time) (requests []*p
 	}
 	// The node itself waits for a stream's commits, in each partition separately.
 	if isClosing && (!c.isQueue || c.counts[settling] == 0) && (c.assignments.areAttached() || now.Sub(began) > attachWait) {
-		requests = append(requests, &pb.ConsumeRequest{Command: &pb.ConsumeRequest_Close{Close: &pb.CloseSession{}}})
+		request := &pb.CloseSession{Received: &pb.ReceivedLeases{LastLeaseIds: c.session.lastLeaseIDs()}}
+		requests = append(requests, &pb.ConsumeRequest{Command: &pb.ConsumeRequest_Close{Close: request}})
 	}
 	if len(requests) == 0 && !heartbeatAt.After(now) {
 		requests = append(requests, heartbeatRequest())
@@ -204,6 +203,13 @@ func (c consumeStream) collect(now time.Time) (requests []*pb.ConsumeRequest) {
 		c.sendAt = now.Add(tickInterval)
 	}
 	return requests
+}
+
+func (s *session) lastLeaseIDs() (ids []*pb.LastLease) {
+	for partition, last := range s.lastLeases {
+		ids = append(ids, &pb.LastLease{Partition: partition, LeaseId: last.id})
+	}
+	return ids
 }
 
 func (c consumeStream) handle(a *attempt, response *pb.ConsumeResponse) {

@@ -31,6 +31,7 @@ from node.delivery.push.sources import (
 )
 from node.delivery.queue.leader.presence import TAKEOVER_PREFIX
 from node.delivery.queue.leader.registry import DispatcherRegistry
+from node.delivery.queue.leader.session_updates import SHARED_CONSUMER_NAME
 from node.delivery.queue.receipts import subscription_of
 from node.delivery.queue.session.consume_session import ConsumeSession
 from node.delivery.queue.session.fetcher import LEASING_MAX, QueueFetcher
@@ -188,7 +189,7 @@ class ConsumeService:
             subscription_id=kind.subscription_id,
             session_id=prefix + new_session_id(self._random),
             session_timeout_ms=SESSION_TIMEOUT_MS,
-            consumer_name=f"shared by node {self._router.node_id}",
+            consumer_name=f"{SHARED_CONSUMER_NAME}{self._router.node_id}",
             lease_ms=0,
             message_bytes_max=MESSAGE_BYTES_MAX,
             accepts_zstd=True,

@@ -100,3 +100,17 @@ async def check_poison(
 )
 def test_only_the_poison_job_becomes_a_dead_letter(run: Run, case: dict[str, Any]) -> None:
     run(lambda work: check_poison(work, **case))
+
+
+def test_an_expired_pull_dead_letters_only_the_poison_job(run: Run) -> None:
+    async def scenario(work: Work) -> None:
+        await work.set_up(records=5, failed_attempts_max=1)
+        done = []
+        while pulled := await work.client.pull(TOPIC, QUEUE, 5, lease_ms=1_000, wait_ms=3_000):
+            offsets = [one.record.offset for one in pulled]
+            if POISON[1] not in offsets:
+                done += offsets
+                await work.client.settle([one.receipt for one in pulled])
+        assert done == [0, 1, 3, 4]
+
+    run(scenario)

@@ -300,3 +300,32 @@ async def test_the_trace_context_survives_a_retry_a_dead_letter_and_a_redrive(li
     assert letter["headers"][:2] == context
     await observer.admin.redrive(letters)
     assert (await receive(consumer))["headers"] == context
+
+
+async def test_a_prefetched_record_uses_no_attempt(library, observer):
+    await fill_queue(library, numbered(20), count_every_delivery=True, failed_attempts_max=1)
+    for number in range(4):
+        consumer = await library.consumer(window_records=10)
+        record = await receive(consumer)
+        assert (record["offset"], *counts(record)) == (number, 1, 0)
+        await settle(consumer, record, confirm=False)
+        await consumer.call("close")
+    await until_queue_has(observer, library.topic, backlog_records=16, leased_records=0)
+
+
+async def test_a_record_on_its_way_to_a_closing_consumer_uses_no_attempt(intercepted, interceptor):
+    withheld = asyncio.Event()
+
+    def withhold_deliveries(data):
+        if not ConsumeResponse.FromString(data).HasField("delivery"):
+            return data
+        withheld.set()
+        return None
+
+    await fill_queue(intercepted, numbered(1), count_every_delivery=True, failed_attempts_max=1)
+    interceptor.on_response["Consume"] = withhold_deliveries
+    consumer = await intercepted.consumer()
+    await asyncio.wait_for(withheld.wait(), 10)
+    await consumer.call("close")
+    interceptor.reset()
+    assert counts(await receive(await intercepted.consumer())) == (1, 0)

@@ -18,6 +18,7 @@ from tests.languages.steps import (
     next_event,
     numbered,
     numbers,
+    poll,
     receive,
     settle,
 )
@@ -159,3 +160,40 @@ async def test_members_of_all_languages_join_and_leave_without_repeats(libraries
     for partition in range(partitions):
         found = numbers([record for record in handled if record["partition"] == partition])
         assert found == list(range(partition, total, partitions))
+
+
+async def test_the_position_stays_before_a_record_that_is_too_large(library, observer):
+    await fill_stream(library, [{"value": bytes(100_000)}, *numbered(1)])
+    consumer = await library.consumer(max_message_bytes=65_536)
+    with fails("InvalidRequest", "RECORD_TOO_LARGE"):
+        await receive(consumer)
+    assert await poll(consumer, 200) is None
+    await consumer.call("close")
+
+    reader = await library.open("reader", max_message_bytes=65_536)
+    assert (await reader.call("read", records_max=1))["error"]["reason"] == "RECORD_TOO_LARGE"
+    assert (await reader.call("read", records_max=1))["records"][0]["offset"] == 1
+    await reader.call("commit", subscription=SUBSCRIPTION)
+    assert await position(observer, library.topic) == 0
+    assert (await receive(await library.consumer()))["offset"] == 0
+
+
+async def test_the_position_stays_before_a_batch_that_cannot_be_decoded(intercepted, interceptor):
+    def understate_size(data):
+        response = ConsumeResponse.FromString(data)
+        if response.delivery.batch.codec:
+            response.delivery.batch.uncompressed_bytes = 100
+        return response.SerializeToString()
+
+    await intercepted.create_topic()
+    await intercepted.subscribe("stream")
+    await intercepted.produce([{"value": bytes(100_000)}], compression="zstd")
+    await intercepted.produce(numbered(1))
+    interceptor.on_response["Consume"] = understate_size
+    consumer = await intercepted.consumer()
+    with fails("Corrupt", "CORRUPT"):
+        await receive(consumer)
+    assert await poll(consumer, 200) is None
+    await consumer.call("close")
+    interceptor.reset()
+    assert (await receive(await intercepted.consumer()))["offset"] == 0

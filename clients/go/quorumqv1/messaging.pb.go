@@ -3740,6 +3740,7 @@ func (x *ResumePartitions) GetPartitions() []uint32 {
 
 type CloseSession struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Received      *ReceivedLeases        `protobuf:"bytes,1,opt,name=received,proto3,oneof" json:"received,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3774,6 +3775,57 @@ func (*CloseSession) Descriptor() ([]byte, []int) {
 	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{50}
 }
 
+func (x *CloseSession) GetReceived() *ReceivedLeases {
+	if x != nil {
+		return x.Received
+	}
+	return nil
+}
+
+type ReceivedLeases struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	LastLeaseIds  []*LastLease           `protobuf:"bytes,1,rep,name=last_lease_ids,json=lastLeaseIds,proto3" json:"last_lease_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReceivedLeases) Reset() {
+	*x = ReceivedLeases{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReceivedLeases) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReceivedLeases) ProtoMessage() {}
+
+func (x *ReceivedLeases) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReceivedLeases.ProtoReflect.Descriptor instead.
+func (*ReceivedLeases) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *ReceivedLeases) GetLastLeaseIds() []*LastLease {
+	if x != nil {
+		return x.LastLeaseIds
+	}
+	return nil
+}
+
 type ConsumeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Command:
@@ -3793,7 +3845,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3805,7 +3857,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3818,7 +3870,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{51}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ConsumeRequest) GetCommand() isConsumeRequest_Command {
@@ -3968,7 +4020,7 @@ type Opened struct {
 
 func (x *Opened) Reset() {
 	*x = Opened{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4032,7 @@ func (x *Opened) String() string {
 func (*Opened) ProtoMessage() {}
 
 func (x *Opened) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4045,7 @@ func (x *Opened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opened.ProtoReflect.Descriptor instead.
 func (*Opened) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{52}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Opened) GetSessionId() string {
@@ -4063,7 +4115,7 @@ type Assigned struct {
 
 func (x *Assigned) Reset() {
 	*x = Assigned{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4075,7 +4127,7 @@ func (x *Assigned) String() string {
 func (*Assigned) ProtoMessage() {}
 
 func (x *Assigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4088,7 +4140,7 @@ func (x *Assigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assigned.ProtoReflect.Descriptor instead.
 func (*Assigned) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Assigned) GetPartition() uint32 {
@@ -4123,7 +4175,7 @@ type Revoking struct {
 
 func (x *Revoking) Reset() {
 	*x = Revoking{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4135,7 +4187,7 @@ func (x *Revoking) String() string {
 func (*Revoking) ProtoMessage() {}
 
 func (x *Revoking) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4148,7 +4200,7 @@ func (x *Revoking) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoking.ProtoReflect.Descriptor instead.
 func (*Revoking) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Revoking) GetPartition() uint32 {
@@ -4182,7 +4234,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4194,7 +4246,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4207,7 +4259,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Revoked) GetPartition() uint32 {
@@ -4234,7 +4286,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4246,7 +4298,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4259,7 +4311,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Settled) GetSettleId() uint64 {
@@ -4285,7 +4337,7 @@ type Committed struct {
 
 func (x *Committed) Reset() {
 	*x = Committed{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4297,7 +4349,7 @@ func (x *Committed) String() string {
 func (*Committed) ProtoMessage() {}
 
 func (x *Committed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4310,7 +4362,7 @@ func (x *Committed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Committed.ProtoReflect.Descriptor instead.
 func (*Committed) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{57}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Committed) GetResult() *CommitResult {
@@ -4344,7 +4396,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4356,7 +4408,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4369,7 +4421,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{58}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ConsumeResponse) GetEvent() isConsumeResponse_Event {
@@ -4919,8 +4971,12 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x10ResumePartitions\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\rR\n" +
-	"partitions\"\x0e\n" +
-	"\fCloseSession\"\xbc\x03\n" +
+	"partitions\"X\n" +
+	"\fCloseSession\x12;\n" +
+	"\breceived\x18\x01 \x01(\v2\x1a.quorumq.v1.ReceivedLeasesH\x00R\breceived\x88\x01\x01B\v\n" +
+	"\t_received\"M\n" +
+	"\x0eReceivedLeases\x12;\n" +
+	"\x0elast_lease_ids\x18\x01 \x03(\v2\x15.quorumq.v1.LastLeaseR\flastLeaseIds\"\xbc\x03\n" +
 	"\x0eConsumeRequest\x12-\n" +
 	"\x04open\x18\x01 \x01(\v2\x17.quorumq.v1.OpenSessionH\x00R\x04open\x126\n" +
 	"\n" +
@@ -5019,7 +5075,7 @@ func file_quorumq_v1_messaging_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_messaging_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_quorumq_v1_messaging_proto_goTypes = []any{
 	(TimeBy)(0),                   // 0: quorumq.v1.TimeBy
 	(SettlementOutcome)(0),        // 1: quorumq.v1.SettlementOutcome
@@ -5074,43 +5130,44 @@ var file_quorumq_v1_messaging_proto_goTypes = []any{
 	(*PausePartitions)(nil),       // 50: quorumq.v1.PausePartitions
 	(*ResumePartitions)(nil),      // 51: quorumq.v1.ResumePartitions
 	(*CloseSession)(nil),          // 52: quorumq.v1.CloseSession
-	(*ConsumeRequest)(nil),        // 53: quorumq.v1.ConsumeRequest
-	(*Opened)(nil),                // 54: quorumq.v1.Opened
-	(*Assigned)(nil),              // 55: quorumq.v1.Assigned
-	(*Revoking)(nil),              // 56: quorumq.v1.Revoking
-	(*Revoked)(nil),               // 57: quorumq.v1.Revoked
-	(*Settled)(nil),               // 58: quorumq.v1.Settled
-	(*Committed)(nil),             // 59: quorumq.v1.Committed
-	(*ConsumeResponse)(nil),       // 60: quorumq.v1.ConsumeResponse
-	(*RecordBatch)(nil),           // 61: quorumq.v1.RecordBatch
-	(*Error)(nil),                 // 62: quorumq.v1.Error
-	(*Leader)(nil),                // 63: quorumq.v1.Leader
-	(Codec)(0),                    // 64: quorumq.v1.Codec
-	(*Header)(nil),                // 65: quorumq.v1.Header
+	(*ReceivedLeases)(nil),        // 53: quorumq.v1.ReceivedLeases
+	(*ConsumeRequest)(nil),        // 54: quorumq.v1.ConsumeRequest
+	(*Opened)(nil),                // 55: quorumq.v1.Opened
+	(*Assigned)(nil),              // 56: quorumq.v1.Assigned
+	(*Revoking)(nil),              // 57: quorumq.v1.Revoking
+	(*Revoked)(nil),               // 58: quorumq.v1.Revoked
+	(*Settled)(nil),               // 59: quorumq.v1.Settled
+	(*Committed)(nil),             // 60: quorumq.v1.Committed
+	(*ConsumeResponse)(nil),       // 61: quorumq.v1.ConsumeResponse
+	(*RecordBatch)(nil),           // 62: quorumq.v1.RecordBatch
+	(*Error)(nil),                 // 63: quorumq.v1.Error
+	(*Leader)(nil),                // 64: quorumq.v1.Leader
+	(Codec)(0),                    // 65: quorumq.v1.Codec
+	(*Header)(nil),                // 66: quorumq.v1.Header
 }
 var file_quorumq_v1_messaging_proto_depIdxs = []int32{
 	3,  // 0: quorumq.v1.OpenProducerResponse.partitions:type_name -> quorumq.v1.ProducerPartition
-	61, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
+	62, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
 	5,  // 2: quorumq.v1.ProduceRequest.producer:type_name -> quorumq.v1.ProducerIdentity
-	62, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
+	63, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
 	7,  // 4: quorumq.v1.ProduceResponse.results:type_name -> quorumq.v1.ProduceResult
-	62, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
-	63, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
+	63, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
+	64, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
 	6,  // 7: quorumq.v1.ProduceStreamRequest.produce:type_name -> quorumq.v1.ProduceRequest
 	8,  // 8: quorumq.v1.ProduceStreamResponse.produced:type_name -> quorumq.v1.ProduceResponse
-	61, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
+	62, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
 	12, // 10: quorumq.v1.Delivery.ranges:type_name -> quorumq.v1.DeliveryRange
-	62, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
-	62, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
+	63, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
+	63, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
 	18, // 13: quorumq.v1.StartPosition.earliest:type_name -> quorumq.v1.Earliest
 	19, // 14: quorumq.v1.StartPosition.latest:type_name -> quorumq.v1.Latest
 	20, // 15: quorumq.v1.ReadPartition.start:type_name -> quorumq.v1.StartPosition
 	20, // 16: quorumq.v1.ReadRequest.start:type_name -> quorumq.v1.StartPosition
 	21, // 17: quorumq.v1.ReadRequest.partitions:type_name -> quorumq.v1.ReadPartition
-	64, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	65, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
 	0,  // 19: quorumq.v1.ReadRequest.by:type_name -> quorumq.v1.TimeBy
 	23, // 20: quorumq.v1.PartitionsAdded.growths:type_name -> quorumq.v1.PartitionGrowth
-	62, // 21: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
+	63, // 21: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
 	13, // 22: quorumq.v1.ReadResponse.delivery:type_name -> quorumq.v1.Delivery
 	14, // 23: quorumq.v1.ReadResponse.status:type_name -> quorumq.v1.PartitionStatus
 	16, // 24: quorumq.v1.ReadResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
@@ -5119,11 +5176,11 @@ var file_quorumq_v1_messaging_proto_depIdxs = []int32{
 	15, // 27: quorumq.v1.ReadResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
 	24, // 28: quorumq.v1.ReadResponse.partitions_added:type_name -> quorumq.v1.PartitionsAdded
 	27, // 29: quorumq.v1.CommitRequest.positions:type_name -> quorumq.v1.CommitPosition
-	62, // 30: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
+	63, // 30: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
 	29, // 31: quorumq.v1.CommitResponse.results:type_name -> quorumq.v1.CommitResult
-	62, // 32: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
+	63, // 32: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
 	32, // 33: quorumq.v1.GetPositionsResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	65, // 34: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
+	66, // 34: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
 	11, // 35: quorumq.v1.Settlement.ranges:type_name -> quorumq.v1.OffsetRange
 	34, // 36: quorumq.v1.Settlement.ack:type_name -> quorumq.v1.Acknowledge
 	35, // 37: quorumq.v1.Settlement.release:type_name -> quorumq.v1.Release
@@ -5132,63 +5189,65 @@ var file_quorumq_v1_messaging_proto_depIdxs = []int32{
 	38, // 40: quorumq.v1.Settlement.extend:type_name -> quorumq.v1.Extend
 	11, // 41: quorumq.v1.SettlementResult.range:type_name -> quorumq.v1.OffsetRange
 	1,  // 42: quorumq.v1.SettlementResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	62, // 43: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
+	63, // 43: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
 	39, // 44: quorumq.v1.AckRequest.settlements:type_name -> quorumq.v1.Settlement
 	40, // 45: quorumq.v1.AckResponse.results:type_name -> quorumq.v1.SettlementResult
-	64, // 46: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	65, // 46: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
 	13, // 47: quorumq.v1.PullResponse.deliveries:type_name -> quorumq.v1.Delivery
 	14, // 48: quorumq.v1.PullResponse.statuses:type_name -> quorumq.v1.PartitionStatus
 	15, // 49: quorumq.v1.PullResponse.records_skipped:type_name -> quorumq.v1.RecordSkipped
-	64, // 50: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
+	65, // 50: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
 	45, // 51: quorumq.v1.OpenSession.last_lease_ids:type_name -> quorumq.v1.LastLease
 	46, // 52: quorumq.v1.OpenSession.last_offsets:type_name -> quorumq.v1.LastOffset
 	39, // 53: quorumq.v1.Settle.settlements:type_name -> quorumq.v1.Settlement
-	47, // 54: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
-	48, // 55: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
-	49, // 56: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
-	27, // 57: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
-	50, // 58: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
-	51, // 59: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
-	52, // 60: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
-	16, // 61: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
-	40, // 62: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
-	29, // 63: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
-	54, // 64: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
-	55, // 65: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
-	56, // 66: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
-	57, // 67: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
-	13, // 68: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
-	58, // 69: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
-	59, // 70: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
-	16, // 71: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
-	14, // 72: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
-	17, // 73: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
-	15, // 74: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
-	58, // 75: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
-	58, // 76: quorumq.v1.ConsumeResponse.more_settled:type_name -> quorumq.v1.Settled
-	2,  // 77: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
-	6,  // 78: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
-	9,  // 79: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
-	22, // 80: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
-	28, // 81: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
-	31, // 82: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
-	53, // 83: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
-	43, // 84: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
-	41, // 85: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
-	4,  // 86: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
-	8,  // 87: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
-	10, // 88: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
-	26, // 89: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
-	30, // 90: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
-	33, // 91: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
-	60, // 92: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
-	44, // 93: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
-	42, // 94: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
-	86, // [86:95] is the sub-list for method output_type
-	77, // [77:86] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	53, // 54: quorumq.v1.CloseSession.received:type_name -> quorumq.v1.ReceivedLeases
+	45, // 55: quorumq.v1.ReceivedLeases.last_lease_ids:type_name -> quorumq.v1.LastLease
+	47, // 56: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
+	48, // 57: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
+	49, // 58: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
+	27, // 59: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
+	50, // 60: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
+	51, // 61: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
+	52, // 62: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
+	16, // 63: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
+	40, // 64: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
+	29, // 65: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
+	55, // 66: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
+	56, // 67: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
+	57, // 68: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
+	58, // 69: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
+	13, // 70: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
+	59, // 71: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
+	60, // 72: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
+	16, // 73: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
+	14, // 74: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
+	17, // 75: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
+	15, // 76: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
+	59, // 77: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
+	59, // 78: quorumq.v1.ConsumeResponse.more_settled:type_name -> quorumq.v1.Settled
+	2,  // 79: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
+	6,  // 80: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
+	9,  // 81: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
+	22, // 82: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
+	28, // 83: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
+	31, // 84: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
+	54, // 85: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
+	43, // 86: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
+	41, // 87: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
+	4,  // 88: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
+	8,  // 89: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
+	10, // 90: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
+	26, // 91: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
+	30, // 92: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
+	33, // 93: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
+	61, // 94: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
+	44, // 95: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
+	42, // 96: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
+	88, // [88:97] is the sub-list for method output_type
+	79, // [79:88] is the sub-list for method input_type
+	79, // [79:79] is the sub-list for extension type_name
+	79, // [79:79] is the sub-list for extension extendee
+	0,  // [0:79] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_messaging_proto_init() }
@@ -5240,7 +5299,8 @@ func file_quorumq_v1_messaging_proto_init() {
 	file_quorumq_v1_messaging_proto_msgTypes[39].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[41].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[45].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[51].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[50].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[52].OneofWrappers = []any{
 		(*ConsumeRequest_Open)(nil),
 		(*ConsumeRequest_SetWindow)(nil),
 		(*ConsumeRequest_Settle)(nil),
@@ -5250,7 +5310,7 @@ func file_quorumq_v1_messaging_proto_init() {
 		(*ConsumeRequest_Close)(nil),
 		(*ConsumeRequest_Heartbeat)(nil),
 	}
-	file_quorumq_v1_messaging_proto_msgTypes[58].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[59].OneofWrappers = []any{
 		(*ConsumeResponse_Opened)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoking)(nil),
@@ -5269,7 +5329,7 @@ func file_quorumq_v1_messaging_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_messaging_proto_rawDesc), len(file_quorumq_v1_messaging_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   59,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -555,7 +555,7 @@ class _ThreadCalls:
             # The work has not been done, so the record must not be acknowledged.
             result.close()
             self._end_with(TypeError("handler must be a plain function, but returned a coroutine"))
-            record.release()
+            record.held.release_unseen(record)
         return None
 
     def tell(self, record: ConsumedRecord | None, error: Exception) -> None:
@@ -620,7 +620,7 @@ class BlockingConsumer(Blocking[Consumer]):
                     return
                 continue
             if self.stopped:
-                record.release()  # the program has not got it
+                record.held.release_unseen(record)
             elif record.held.admit(record):
                 yield record
 
@@ -679,7 +679,7 @@ class BlockingConsumer(Blocking[Consumer]):
             # The record may have waited for a free thread.
             if not self.stopped and record.held.admit(record):
                 return calls.handle(record)
-            record.release()
+            record.held.release_unseen(record)
             return None
 
         with ThreadPoolExecutor(concurrency, thread_name_prefix="quorumq") as threads:

@@ -217,7 +217,7 @@ class ConsumeLink:
                     self._inbox.tell()  # who flushes: there may have been nothing to tell
                 if self._is_closing and self.settler.may_close:
                     await self._are_back()
-                    await stream.write(ConsumeRequest(close=messaging_pb2.CloseSession()))
+                    await stream.write(self._close_request())
                     await stream.done_writing()
                     return
                 if self._switch.light is not None and not self._is_closing:
@@ -273,6 +273,10 @@ class ConsumeLink:
             opening.last_lease_ids.extend(self._inbox.last_leases())
             opening.last_offsets.extend(self.settler.positions.last_offsets())
         return opening
+
+    def _close_request(self) -> ConsumeRequest:
+        received = messaging_pb2.ReceivedLeases(last_lease_ids=self._inbox.last_leases())
+        return ConsumeRequest(close=messaging_pb2.CloseSession(received=received))
 
     def _next_request(self) -> ConsumeRequest | None:
         if self._has_new_window:

@@ -40,10 +40,12 @@ TOLD = 5  # not answered yet
 SETTLED = 6
 LOST = 7  # somebody else may get it
 ENLISTED = 8  # A transaction acknowledges it, and has not ended.
+UNSEEN = 9  # to be told: it is released, and no handler has seen it
 
 Action = messaging_pb2.Settlement  # of which only `action` is set
 ACK = Action(ack=messaging_pb2.Acknowledge())
 RELEASE = Action(release=messaging_pb2.Release())
+RELEASE_UNSEEN = Action(release=messaging_pb2.Release(undelivered=True))
 
 
 # The records that one transaction has from one consumer, by delivery and offset.
@@ -386,8 +388,12 @@ class HeldRecords:
             return True
         if _DEAD_LETTER_HEADER in record.header_map:
             return True  # A dead letter keeps its expiry field, but the broker does not enforce it.
-        record.release()
+        self.release_unseen(record)
         return False
+
+    def release_unseen(self, record: ConsumedRecord) -> None:
+        """Returns a record that no handler has seen, which therefore uses no attempt."""
+        self.settle(record, UNSEEN, RELEASE_UNSEEN)
 
     def settle(self, record: ConsumedRecord, state: int, action: Action) -> None:
         """What the program says, once."""
@@ -408,8 +414,8 @@ class HeldRecords:
         return self.again.get(record.offset, record.delivery_count) == record.delivery_count
 
     def release_all(self) -> None:
-        """That the program has said nothing about."""
-        self.states = self.states.replace(b"\x01", b"\x03")
+        """Returns a delivery of which the program has got nothing."""
+        self.states = self.states.replace(bytes((HELD,)), bytes((UNSEEN,)))
         if not self.is_waiting:
             self.settler.wait(self)
 

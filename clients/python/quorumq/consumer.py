@@ -439,6 +439,8 @@ class Consumer:
     def _set_stuck(self, is_stuck: bool) -> None:
         self._is_stuck = is_stuck
         self._send_window()
+        if is_stuck and self._inbox.received_records:  # Their leases would expire, as failures.
+            self._inbox.release_buffered()
 
     def _send_window(self) -> None:
         if not self.stopped:

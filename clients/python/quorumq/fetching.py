@@ -104,7 +104,16 @@ class PartitionFound(NamedTuple):
     partition: int
 
 
-Event = Fetched | PartitionFound | QuorumqError | int  # a partition's number: it has ended
+class Skipped(NamedTuple):
+    """A record that the node could not send."""
+
+    partition: int
+    offset: int
+    error: QuorumqError
+
+
+# A partition's number means that it has ended.
+Event = Fetched | Skipped | PartitionFound | QuorumqError | int
 
 # Batches travel as bytes, see read_batch.py.
 _READ = method(methods.READ.path, methods.READ.kind, messaging_pb2.ReadRequest, OpaqueReadResponse)
@@ -312,7 +321,7 @@ class Fetcher:
             at = self._positions[skipped.partition]
             at.next_offset = max(at.next_offset, skipped.next_offset)
             where = f"partition {skipped.partition}, offset {skipped.offset}"
-            self._put(_located(skipped.error, where), 0)
+            self._put(Skipped(skipped.partition, skipped.offset, _located(skipped.error, where)), 0)
 
     def _take_delivery(self, delivery: OpaqueDelivery) -> None:
         at = self._positions[delivery.partition]

@@ -99,11 +99,11 @@ class RecordHandling:
         finally:
             del self._lines[key]
             for left in line:  # this worker was cancelled
-                left.release()
+                left.held.release_unseen(left)
 
     async def _handle(self, record: ConsumedRecord) -> None:
         if self._consumer.stopped:
-            record.release()
+            record.held.release_unseen(record)
             return
         try:
             with record.process():

@@ -107,7 +107,9 @@ class Inbox:
             held.hold(held.batch, [whole], first - 1)
         except QuorumqError as error:
             error.message = f"partition {delivery.partition}, offset {first}: {error.message}"
+            settler.positions.of(delivery.partition).unreadable = max(first, delivery.base_offset)
             self.put(error)
+            return
         settler.positions.take(held, delivery.next_offset)
         if held.left:
             settler.take(held)
@@ -133,7 +135,8 @@ class Inbox:
         self.tell()
 
     def skip(self, skipped: messaging_pb2.RecordSkipped) -> None:
-        """It is not leased: others, or a larger max_message_bytes, may get it."""
+        """Reports a record that is too large. A queue keeps it for other consumers, and a stream's
+        partition waits in front of it."""
         error = from_message(skipped.error)
         error.message = f"partition {skipped.partition}, offset {skipped.offset}: {error.message}"
         self.put(error)
@@ -189,10 +192,11 @@ class Inbox:
         """Releases the queue records that the program has not received. Errors stay queued."""
         with suppress(IndexError):  # Other threads take records from the left meanwhile.
             while self.for_threads[-1].held.lease_id:
-                self.for_threads.pop().release()
+                record = self.for_threads.pop()
+                record.held.release_unseen(record)
         for record in self.records:
             if record.held.lease_id:
-                record.release()
+                record.held.release_unseen(record)
         for event in self._waiting:
             if isinstance(event, HeldRecords) and event.lease_id:
                 event.release_all()

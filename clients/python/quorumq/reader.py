@@ -19,7 +19,7 @@ from quorumq.arguments import (
 )
 from quorumq.connection import Connection, TopicRoute
 from quorumq.errors import Closed, OffsetOutOfRange, PartitionNotFound, QuorumqError
-from quorumq.fetching import Fetched, Fetcher, FetchPosition, PartitionFound
+from quorumq.fetching import Fetched, Fetcher, FetchPosition, PartitionFound, Skipped
 from quorumq.offsets import Start
 from quorumq.read_batch import ReadBatch
 from quorumq.records import Record
@@ -52,7 +52,8 @@ class Reader:
     partitions are added. Use a reader from one task at a time, with `async with` or `close`.
 
     An error during iteration does not close the reader, and iterating again continues with what can
-    still be read. After RecordTooLarge or Corrupt, the affected records are skipped.
+    still be read. After RecordTooLarge or Corrupt, the affected records are skipped, but `commit`
+    stays in front of them.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class Reader:
         self._starting: asyncio.Task[None] | None = None
         self._tasks = Tasks(lambda _name, _error: None)  # `start` raises what it fails with
         self._positions: dict[int, int] = {}
+        self._first_skipped: dict[int, int] = {}  # offsets by partition
         self._batch: ReadBatch | None = None  # being handed out record by record
         self._records_left: Iterator[Record] = iter(())  # of it
         self._last: Record | None = None  # that was handed out
@@ -201,13 +203,14 @@ class Reader:
 
         Args:
             subscription: An existing stream subscription of the topic.
-            positions: The next offset to read, by partition. The default is the reader's own.
+            positions: The next offset to read, by partition. The default is the reader's own,
+                or the first record that it had to skip.
             metadata: A string to store with each position.
         """
         if self._route is None:
             await self.start()
         assert self._route is not None
-        chosen = self.positions if positions is None else positions
+        chosen = self.positions | self._first_skipped if positions is None else positions
         await offsets.commit(
             self._connection,
             self.topic,
@@ -251,6 +254,9 @@ class Reader:
                 return None
             if isinstance(event, QuorumqError):
                 raise event
+            if isinstance(event, Skipped):
+                self._first_skipped.setdefault(event.partition, event.offset)
+                raise event.error
             if isinstance(event, Fetched):
                 return self._parsed(event)
             if isinstance(event, PartitionFound):
@@ -265,6 +271,7 @@ class Reader:
         try:
             batch = ReadBatch(self.topic, delivery)
         except QuorumqError as error:
+            self._first_skipped.setdefault(delivery.partition, first)
             where = f"partition {delivery.partition}, offsets {first} to {next_offset - 1}"
             error.message = f"{where}: {error.message}"
             raise

@@ -26,9 +26,11 @@ from quorumq.consumed import (
     NOT_HELD,
     OTHERWISE,
     RELEASE,
+    RELEASE_UNSEEN,
     RELEASED,
     SETTLED,
     TOLD,
+    UNSEEN,
     Action,
     ConsumedRecord,
     HeldRecords,
@@ -52,10 +54,15 @@ SLOW_S = 0.2  # without an answer: some partition of the request holds up the ot
 DEFERRED_S = 0.25  # A node may delay an answer that nobody waits for by this much.
 TOLD_AGAIN_S = 0.5  # what a partition could not do just now
 
-_RUNS = ((ACKED, re.compile(rb"\x02+"), ACK), (RELEASED, re.compile(rb"\x03+"), RELEASE))
+_RUNS = (
+    (ACKED, re.compile(rb"\x02+"), ACK),
+    (RELEASED, re.compile(rb"\x03+"), RELEASE),
+    (UNSEEN, re.compile(rb"\x09+"), RELEASE_UNSEEN),
+)
 _ONE_ACKED = bytes((ACKED,))
 _ENDED = bytes(
-    LOST if NOT_HELD < state < SETTLED or state == ENLISTED else state for state in range(256)
+    LOST if NOT_HELD < state < SETTLED or state in (ENLISTED, UNSEEN) else state
+    for state in range(256)
 )
 DONE = (
     messaging_pb2.SETTLEMENT_OUTCOME_SETTLED,

@@ -27,7 +27,8 @@ class AssignedPartition:
     `is_transactional`: a transaction has enlisted one of its records, so retries rewind it.
     `attempts`: by offset, the next delivery_count and failed_attempts of a record that was given
     back. `paused`: the deliveries that wait for `resume_at` after it was rewound. `is_doubted`: the
-    stored position may be ahead of the consumer's."""
+    stored position may be ahead of the consumer's. `unreadable`: the offset of the last batch that
+    could not be decoded."""
 
     generation: int
     next_offset: int
@@ -41,6 +42,7 @@ class AssignedPartition:
     paused: list[HeldRecords] | None = None
     resume_at: float = 0.0
     is_doubted: bool = False
+    unreadable: int = -1
 
     def count_attempt(self, record: ConsumedRecord, has_failed: bool) -> tuple[int, int]:
         counts = record.delivery_count + 1, record.failed_attempts + has_failed
@@ -124,9 +126,13 @@ class StreamPositions:
         return [held for partition in list(self._assigned) for held in self.revoked(partition)]
 
     def expected(self, delivery: OpaqueDelivery) -> int | None:
-        """The first offset that is new; None if the partition is not the consumer's."""
+        """Returns the first offset that is new, or None if the delivery must be ignored."""
         at = self._assigned.get(delivery.partition)
-        return None if at is None or at.generation != delivery.generation else at.next_offset
+        if at is None or at.generation != delivery.generation:
+            return None
+        if at.next_offset <= at.unreadable < delivery.base_offset:
+            return None  # Its commit would skip the unreadable records.
+        return at.next_offset
 
     def take(self, held: HeldRecords, next_offset: int) -> None:
         at = self._assigned[held.partition]

@@ -14,7 +14,7 @@ from node.cli.framework import failures, option
 from node.cli.framework.numbers import Seconds, limit_option
 from node.cli.framework.session import change, current_settings, failed
 from node.cli.messages.read import MESSAGE_BYTES_MAX, VALUE, Printer
-from node.cli.messages.record_process import execute, execute_and_diagnose, may_overflow_arguments
+from node.cli.messages.record_process import execute, may_overflow_arguments
 from node.cli.resources.subscriptions import queue_or_subscription_arguments
 from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
 from quorumq.errors import FeatureNotEnabled, from_message
@@ -90,12 +90,11 @@ def command(
     Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
     126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
     other code dead-letters the record, or discards it if there is no dead-letter topic; on a stream
-    subscription it stops the consumer. A stream subscription skips a record, with a warning, if
-    the retry after 126 fails with "Argument list too long".
+    subscription it stops the consumer, as 126 always does there.
 
     Unsettled records are released on exit, which does not count as a failed attempt. The exception
-    is a subscription with count_every_delivery, such as a named queue. There it counts, also for
-    the up to 1,000 records that were fetched ahead. Nothing is fetched beyond --count.
+    is a subscription with count_every_delivery, such as a named queue. There it counts for the
+    records that were printed or passed to a command. Nothing is fetched beyond --count.
     """
     _check_exec(shell_command, ack)
     settings = current_settings()
@@ -227,7 +226,12 @@ async def _print(
                 break
             continue
         idle.record_came()
-        printer.print(records)
+        try:
+            printer.print(records)
+        except OSError:  # The output has gone, as after `| head`.
+            for record in records:
+                record.held.release_unseen(record)
+            raise
         left = None if left is None else left - len(records)
         if acks:
             _expect_only(consumer, left)
@@ -239,8 +243,7 @@ async def _print(
 def _expect_only(consumer: Consumer, unsettled: int | None) -> None:
     """Shrinks the consumer's window to the records that --count still allows.
 
-    Call it before a settlement, which would otherwise make room for a record beyond --count. On a
-    named queue, that record would lose an attempt.
+    Call it before a settlement, which would otherwise make room for a record beyond --count.
     """
     if unsettled == 0:
         consumer.stop()
@@ -290,9 +293,6 @@ class Commands:
         try:
             exit_code = await execute(self.command, record)
             may_be_too_large = exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record)
-            # Only the records of a queue have a lease.
-            if may_be_too_large and not record.held.lease_id:
-                exit_code = await self._retry_or_skip(record)
         except OSError as error:  # this machine's trouble, not the record's
             text = f"no process can be started for {self.command!r}: {error}"
             self._release_and_fail(record, "NOT_STARTED", text)
@@ -303,7 +303,7 @@ class Commands:
             if self.count is not None:
                 _expect_only(self.consumer, self.count - self._started_count + self._running_count)
         # Only failures are settled here. After exit code 0, `Consumer.run` acknowledges the record.
-        if may_be_too_large and record.held.lease_id:
+        if may_be_too_large and record.held.lease_id:  # Only the records of a queue have a lease.
             # Stopping would let this record stop every consumer that receives it.
             failures.warn(
                 f"the command exited with {exit_code} at {record.partition}:{record.offset},"
@@ -312,6 +312,11 @@ class Commands:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code in _CANNOT_RUN:
             text = f"the shell can not run {self.command!r}: exit code {exit_code}"
+            if may_be_too_large:
+                text += (
+                    f". Record {record.partition}:{record.offset} may be too large to pass as an"
+                    " argument; read the value from standard input instead"
+                )
             self._release_and_fail(record, "USAGE", text)
         elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
             record.retry(reason=f"exit code {exit_code}")
@@ -326,20 +331,6 @@ class Commands:
                 self._release_and_fail(record, error.reason, text)
             else:
                 await self._warn_if_discarded(record, exit_code)
-
-    async def _retry_or_skip(self, record: ConsumedRecord) -> int:
-        """Runs the command again for a stream record. Returns its exit code, or 0 to skip it.
-
-        A stream has no attempt limit, so further retries would block the partition forever. The
-        exit code alone cannot justify skipping: a script that is not executable has the same."""
-        exit_code, is_too_large = await execute_and_diagnose(self.command, record)
-        if exit_code != _CANNOT_EXECUTE or not is_too_large:
-            return exit_code
-        failures.warn(
-            f"skipped record {record.partition}:{record.offset}, which is too large to pass as an"
-            " argument; it remains in the topic. Read the value from standard input instead"
-        )
-        return 0
 
     async def _warn_if_discarded(self, record: ConsumedRecord, exit_code: int) -> None:
         """Warns, because a mere bug in the command also leads here."""
@@ -356,7 +347,7 @@ class Commands:
             )
 
     def _release_and_fail(self, record: ConsumedRecord, reason: str, message: str) -> None:
-        record.release()
+        record.held.release_unseen(record)  # In a queue, the command has not run.
         self._failure = self._failure or failures.CommandFailed(reason, message)
         self.consumer.stop()
 

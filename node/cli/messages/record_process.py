@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import signal
-import sys
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryFile
-from typing import IO
 
 from node.cli.framework import failures
 from quorumq import ConsumedRecord
@@ -23,7 +20,7 @@ _KEY = b"QUORUMQ_KEY"
 _KEY_FILE = b"QUORUMQ_KEY_FILE"
 
 
-async def execute(command: str, record: ConsumedRecord, stderr: IO[bytes] | None = None) -> int:
+async def execute(command: str, record: ConsumedRecord) -> int:
     """Returns the exit code, or -N after signal N. Raises OSError if the shell cannot start."""
     environment = _environment(command, record)
     with contextlib.ExitStack() as files:
@@ -40,7 +37,7 @@ async def execute(command: str, record: ConsumedRecord, stderr: IO[bytes] | None
             value.seek(0)
             # In a separate session, the command does not receive the terminal's Ctrl-C directly.
             process = await asyncio.create_subprocess_shell(
-                command, stdin=value, stderr=stderr, env=environment, start_new_session=True
+                command, stdin=value, env=environment, start_new_session=True
             )
         try:
             return await process.wait()
@@ -49,16 +46,6 @@ async def execute(command: str, record: ConsumedRecord, stderr: IO[bytes] | None
                 os.killpg(process.pid, signal.SIGTERM)
             await process.wait()
             raise
-
-
-async def execute_and_diagnose(command: str, record: ConsumedRecord) -> tuple[int, bool]:
-    """Returns the exit code, and whether the command reported "Argument list too long"."""
-    with TemporaryFile() as stderr:
-        exit_code = await execute(command, record, stderr)
-        stderr.seek(0)
-        text = stderr.read().decode(errors="replace")
-    sys.stderr.write(text)
-    return exit_code, os.strerror(errno.E2BIG) in text
 
 
 def may_overflow_arguments(record: ConsumedRecord) -> bool:

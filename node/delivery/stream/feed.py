@@ -33,6 +33,8 @@ from quorumq.v1 import messaging_pb2 as pb
 
 _HEARTBEAT_S = 3600.0  # The feed ignores its Read's heartbeats, which would only wake the node.
 _RETRY_S = 0.5
+# A record that is too large is tried again after this time, in case it has been removed.
+_BLOCKED_S = 30.0
 # A batch waits this long to fit, and is then cut, as a consumer may need more before it commits.
 _FILL_S = 0.05
 # A partition that stores no commit for this long stops delaying the others.
@@ -56,9 +58,14 @@ class OwnedPartition:
     is_ending: bool = False  # Nothing more will be sent.
     is_error_reported: bool = False
     is_late: bool = False  # It is not read until a commit is stored.
+    is_blocked: bool = False  # Its next record is too large for the consumer.
     unstored: int = 0  # records whose commit is requested and not stored
     held: _Batches = field(default_factory=deque)  # offsets and sizes without a commit request
     sent: _Batches = field(default_factory=deque)  # those without a stored commit
+
+    @property
+    def may_send(self) -> bool:
+        return not (self.is_ending or self.is_blocked)
 
     def request_commit(self, position: int) -> tuple[int, int]:
         """Notes a commit request. Returns the records and bytes that leave the window."""
@@ -178,7 +185,7 @@ class StreamFeed:
             partitions = {
                 owned.partition: owned
                 for owned in self.owned.values()
-                if not (owned.is_ending or owned.is_late or owned.partition in self._paused)
+                if owned.may_send and not (owned.is_late or owned.partition in self._paused)
             }
             reading = tasks.start(self._read_all(partitions), name="read records")
             try:
@@ -223,7 +230,7 @@ class StreamFeed:
                         del delivery, response  # An idle feed would keep the batch in memory.
                     elif event == "record_skipped":
                         skipped = response.record_skipped
-                        self._skip(partitions[skipped.partition], skipped)
+                        self._block(partitions[skipped.partition], skipped)
                     elif event == "status":
                         status = response.status
                         error = status.error if status.HasField("error") else None
@@ -272,7 +279,7 @@ class StreamFeed:
                     await cutter.until_affordable()
                 # This wait comes last, so that nothing is sent after the window has closed.
                 count = await self._until_fitting(len(offsets) - done, size)
-                if owned.is_ending:
+                if not owned.may_send:
                     return
                 first = offsets[done]
                 end = offsets[done + count - 1] + 1
@@ -291,7 +298,8 @@ class StreamFeed:
             if piece.HasField("delivery"):
                 self._send(owned, piece.delivery)
             else:
-                self._skip(owned, piece.record_skipped)
+                self._block(owned, piece.record_skipped)
+                return
 
     def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         offsets, size = offsets_and_size(delivery)
@@ -304,10 +312,23 @@ class StreamFeed:
         self.reading.count_sent(len(offsets), size)
         self.stream.send(delivery=delivery)
 
-    def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:
-        if not owned.is_ending:
-            owned.next_offset = skipped.next_offset
-            self.stream.send(record_skipped=skipped)
+    def _block(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:
+        """Stops the partition in front of a record that is too large. The consumer would
+        otherwise commit past it, together with the next record."""
+        if not owned.may_send:
+            return
+        owned.is_blocked = True
+        self._changed.set()
+        skipped.next_offset = skipped.offset
+        skipped.error.message += "; the partition waits until that limit is raised"
+        self.stream.send(record_skipped=skipped)
+        asyncio.get_running_loop().call_later(_BLOCKED_S, self._unblock, owned)
+
+    def _unblock(self, owned: OwnedPartition) -> None:
+        # The consumer may have committed past the record on purpose.
+        owned.next_offset = max(owned.next_offset, owned.position)
+        owned.is_blocked = False
+        self._changed.set()
 
     async def _commits_stored(self, owned: OwnedPartition) -> None:
         """Returns when less than a window of records awaits a stored commit. If that takes long,

@@ -45,6 +45,7 @@ class Requeuer:
         self._update = update
         self._now_ms = now_ms  # wall time
         self._machine_version = queue.context.machine_version
+        self._disconnected = frozenset(update.disconnected)
         is_crowded = 0 < update.retry_rows_max <= len(queue.waiting)
         self._retry_rows = RetryRows(queue, update) if is_crowded else None
         # The caches of `_with_failure` and `after_loss`: the last arguments, and their result.
@@ -92,7 +93,7 @@ class Requeuer:
         """Requeues or gives up records of a lost consumer that held `held_records` in all."""
         history = lease.history
         has_failed = True
-        if self._machine_version >= features.SUSPECTS and not self._update.counts_every_delivery:
+        if self._machine_version >= features.SUSPECTS and not self._blames_all(lease.session):
             key = (history, held_records, is_alone)
             has_limit = self._update.failed_attempts_max > 0
             if self._loss_result is None or self._loss_key != key:
@@ -106,6 +107,13 @@ class Requeuer:
             self.fail(row, bits, reason)
         else:
             self.requeue(row, bits)
+
+    def _blames_all(self, session: int) -> bool:
+        """Returns whether the loss of a session is a failed attempt for each of its records."""
+        update = self._update
+        if self._machine_version < features.UNSEEN_RECORDS or not update.failed_attempts_max:
+            return update.counts_every_delivery
+        return update.counts_every_delivery and session not in self._disconnected
 
     def discard(self, row: Waiting, bits: int, reason: str, cause: Cause) -> None:
         """Gives up records that have not failed, or settles them if `reason` is empty."""

@@ -237,7 +237,8 @@ class QueueUpdate:
     # From machine version 5 on:
     # Restricts extensions to some records. Column: (entry number in `extended`, first, count).
     extended_ranges: tuple[int, ...] = ()
-    # Sessions without a stream. If their leases expire, the consumer counts as lost.
+    # Sessions without a stream. If their leases expire, the consumer counts as lost. From machine
+    # version 30 on, their records can become suspects even with `counts_every_delivery`.
     disconnected: tuple[int, ...] = ()
     # The topic has no other partition, so a lost consumer held only the records known here.
     is_only_partition: bool = False

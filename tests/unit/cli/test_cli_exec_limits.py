@@ -55,13 +55,12 @@ async def test_oversized_records_are_reported(capfd: pytest.CaptureFixture[str])
     assert "0:1 has 140000 bytes, so QUORUMQ_KEY is not set" in err
 
 
-async def test_a_stream_skips_a_record_that_cannot_be_an_argument(
+async def test_a_stream_stops_at_a_record_that_cannot_be_an_argument(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    await consume('env echo "$(cat)"', [(None, b"v" * 140_000), (None, b"next")], kind="stream")
-    out, err = capfd.readouterr()
-    assert out == "next\n"
-    assert "skipped record 0:0" in err
+    with pytest.raises(CommandFailed, match="Record 0:0 may be too large"):
+        await consume('env echo "$(cat)"', [(None, b"v" * 140_000), (None, b"next")], kind="stream")
+    assert capfd.readouterr().out == ""
 
 
 async def test_a_stream_skips_nothing_if_the_command_is_not_executable(tmp_path: Path) -> None:

@@ -189,6 +189,7 @@ class MemoryQueue(MemorySubscription):
         elif action == "dead_letter":
             self._dead_letter(place, row, settlement.dead_letter)
         elif action == "release":
+            row.delivery_count -= settlement.release.undelivered
             self._give_back(place, row)
         else:
             row.was_lost = row.is_suspect = False  # the consumer has survived it
@@ -240,7 +241,9 @@ class MemoryQueue(MemorySubscription):
         for backlog in self._backlogs:
             backlog.look()
         lost = {one.session_id for one in self.sessions.values() if one.is_disconnected}
-        held = self._held_counts() if lost else {}
+        held = self._held_counts()
+        if self.info.config.failed_attempts_max:  # A pull may have crashed on any of its records.
+            lost |= {holder for (_, holder), count in held.items() if count > 1} - {*self.sessions}
         for place, row in self._rows():
             if row.lease_ends_at <= now and row.session_id in lost:
                 self._take_from_lost(

@@ -42,7 +42,7 @@ export class HandlerPool {
 
   /** Gives back the records that wait for their key. */
   releaseWaiting(): void {
-    for (const waiting of this.#waitingByKey.values()) for (const held of waiting.drain()) held.release();
+    for (const waiting of this.#waitingByKey.values()) for (const held of waiting.drain()) held.releaseUnseen();
   }
 
   /** Asks the running handlers to stop. */
@@ -72,7 +72,7 @@ export class HandlerPool {
     this.#workers++;
     for (let held: HeldRecord | undefined = first; held; held = waiting.shift()) {
       if (held !== first) await this.#pacer.pause();
-      if (this.subscriber.isStopped) held.release();
+      if (this.subscriber.isStopped) held.releaseUnseen();
       else if (held === first || this.subscriber.inbox.admit(held, now())) await this.#handle(held.view());
     }
     if (key !== undefined) this.#waitingByKey.delete(key);

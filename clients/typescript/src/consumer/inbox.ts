@@ -62,7 +62,7 @@ export class Inbox implements Load {
   admit(record: HeldRecord, time: number): boolean {
     if (!record.isOpen) return false;
     if (this.hasLeases && (time > record.leaseEndsAt || this.#hasExpired(record, time))) {
-      record.release();
+      record.releaseUnseen();
       return false;
     }
     record.take(time, this);
@@ -78,7 +78,7 @@ export class Inbox implements Load {
   releaseBuffered(): void {
     for (const item of this.#items.drain()) {
       if (!(item instanceof HeldRecord)) this.#items.push(item);
-      else if (this.hasLeases) item.release();
+      else if (this.hasLeases) item.releaseUnseen();
     }
   }
 

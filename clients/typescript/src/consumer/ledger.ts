@@ -36,6 +36,8 @@ export interface Ledger extends Settler {
   readonly hasUnconfirmed: boolean;
   /** Whether the node has all it needs before the session is closed. */
   readonly mayClose: boolean;
+  /** The last lease that has arrived from each partition of a queue. */
+  readonly lastLeaseIds?: Resumption["lastLeaseIds"];
   /** Takes the new records of a delivery. Throws if they cannot be decoded. */
   deliver(delivery: OpaqueDelivery): void;
   /** Takes any other event. */

@@ -186,7 +186,11 @@ export class QueueLedger implements Ledger {
       partition.unanswered = 0;
     }
     this.#unanswered.clear();
-    return { lastLeaseIds: [...this.#partitions].map(([partition, one]) => ({ partition, leaseId: one.lastLeaseId })) };
+    return { lastLeaseIds: this.lastLeaseIds };
+  }
+
+  get lastLeaseIds(): Resumption["lastLeaseIds"] {
+    return [...this.#partitions].map(([partition, one]) => ({ partition, leaseId: one.lastLeaseId }));
   }
 
   loseAll(cause: string): void {

@@ -50,6 +50,7 @@ type State = "buffered" | "taken" | "settling" | "done";
 export const ACK: Action = { case: "ack", value: {} };
 /** @internal */
 export const RELEASE: Action = { case: "release", value: {} };
+const RELEASE_UNSEEN: Action = { case: "release", value: { undelivered: true } };
 
 /** @internal Returns a retry, with a reason that is cut to the 1,000 bytes that nodes accept. */
 export function retryAction(reason: string, delayMs?: number): Action {
@@ -140,6 +141,11 @@ export class HeldRecord {
 
   release(): void {
     this.settle(RELEASE);
+  }
+
+  /** Releases a record that the program has not received, which therefore uses no attempt. */
+  releaseUnseen(): void {
+    this.settle(RELEASE_UNSEEN);
   }
 
   /** Starts the processing time, and counts the record as in use until it is settled or lost. */

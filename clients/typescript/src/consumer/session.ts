@@ -210,7 +210,7 @@ export class Session implements FeedListener<Response> {
     this.#sentWindow = windowRecords;
     for (const command of this.parts.ledger.commands()) this.#send(command);
     if (this.state !== "closing" || !this.parts.ledger.mayClose) return;
-    this.#send({ case: "close", value: {} });
+    this.#send({ case: "close", value: { received: { lastLeaseIds: this.parts.ledger.lastLeaseIds } } });
     this.#feed.stream?.end();
     this.#hasSentClose = true;
     this.#stream = "ended";

@@ -19,6 +19,8 @@ interface Assignment {
   readonly records: Map<number, HeldRecord>;
   readonly redeliveries: Set<NodeJS.Timeout>;
   nextOffset: number;
+  /** The offset after a batch that could not be decoded. */
+  unreadableEnd?: bigint;
   sent: number;
   committed: number;
   resendAt: number;
@@ -68,10 +70,15 @@ export class StreamLedger implements Ledger {
     const assignment = this.#assignments.get(delivery.partition);
     if (assignment?.generation !== delivery.generation) return;
     const first = assignment.nextOffset;
-    assignment.nextOffset = Math.max(first, Number(delivery.nextOffset));
-    // The position can advance without a settlement, past records that are gone or unreadable.
-    this.host.schedule(false);
+    if (delivery.nextOffset <= first) return;
+    // The commit of a later delivery would skip the unreadable records.
+    if (assignment.unreadableEnd !== undefined && assignment.unreadableEnd <= delivery.baseOffset) return;
+    assignment.unreadableEnd = delivery.nextOffset; // It stays if decoding throws.
     const batch = decodeBatch(this.host.topic, delivery);
+    assignment.unreadableEnd = undefined;
+    assignment.nextOffset = Number(delivery.nextOffset);
+    // The position can advance without a settlement, past records that are gone.
+    this.host.schedule(false);
     const arrival = { settler: this, batch, leaseId: 0n, time: now(), leaseEndsAt: Infinity };
     for (let index = 0; index < batch.count; index++) {
       if (batch.offset(index) < first) continue;

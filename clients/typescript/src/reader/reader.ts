@@ -33,6 +33,8 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
   readonly #route: Route;
   readonly #fetcher: Fetcher;
   readonly #positions: Map<number, bigint>;
+  /** The first offset of each partition that could not be read. */
+  readonly #skipped = new Map<number, bigint>();
   readonly #onClose: () => void;
   readonly #pacer = new Pacer();
   /** The rest of the delivery that is being handed out, in reverse order. */
@@ -109,9 +111,10 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
     return this.records();
   }
 
-  /** Stores the current positions in a stream subscription. It also works after `close`. */
+  /** Stores the positions in a stream subscription, but none beyond a skipped record. It also works after `close`. */
   commit(subscription: string, options: CallOptions = {}): Promise<void> {
-    return commitOffsets(this.#cluster, this.#route, subscription, this.positions, options);
+    const positions = new Map([...this.positions, ...this.#skipped]);
+    return commitOffsets(this.#cluster, this.#route, subscription, positions, options);
   }
 
   /** Stops reading. Pending and later calls of `receive` reject with `CLOSED`. */
@@ -129,12 +132,17 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
 
   #begin({ delivery, error, span }: ReadEvent): void {
     if (span) this.#positions.set(span.partition, span.next);
-    if (error) throw error;
-    if (!delivery || !span) return;
-    const records = decodeDelivery(this.topic, delivery).filter(
-      ({ offset }) => offset >= span.first && offset < span.next,
-    );
-    this.#remaining = records.reverse();
+    try {
+      if (error) throw error;
+      if (!delivery || !span) return;
+      const records = decodeDelivery(this.topic, delivery).filter(
+        ({ offset }) => offset >= span.first && offset < span.next,
+      );
+      this.#remaining = records.reverse();
+    } catch (skip) {
+      if (span && !this.#skipped.has(span.partition)) this.#skipped.set(span.partition, span.first);
+      throw skip;
+    }
   }
 }
 

@@ -34,8 +34,7 @@ class ConsumerAdmission(LeaderPart):
             if refusal:
                 return refusal
         if consumer.is_shared:
-            if not self._settings().count_every_delivery:
-                self._isolation.waive()  # A window of one record would stall all its consumers.
+            self._isolation.waive()  # A window of one record would stall all its consumers.
         elif consumer.session.session_timeout_ms:
             if not self._consumers.presence.admits(consumer.session.session_id, _ONE_CONSUMER):
                 return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")

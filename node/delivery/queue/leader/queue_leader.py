@@ -417,6 +417,7 @@ class QueueLeader:
     ) -> None:
         """Fills an update with settlements, expiries, new leases, sessions and dead letters."""
         releases = self.reserves.begin_update(self.closings.pending)
+        releases = self.closings.with_unreceived(releases)
         batch = self.settlements.begin_update(now, settings, releases)
         # A reserve may have arrived since these acknowledgements did.
         batch.renewals = [ack for ack in batch.renewals if not self.reserves.renew(*ack)]

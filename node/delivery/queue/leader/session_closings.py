@@ -12,7 +12,9 @@ from enum import IntEnum
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.lifetime import is_only_partition
 from node.delivery.queue.leader.session_timeouts import SessionTimeouts
+from node.delivery.queue.leader.settle_calls import add_release
 from node.partition.queues.update import QueueUpdate
+from node.v1 import consume_pb2 as pb
 
 
 class SessionEnd(IntEnum):
@@ -28,12 +30,14 @@ class SessionClosings(LeaderPart):
     def __init__(self, context: QueueContext, timeouts: SessionTimeouts) -> None:
         super().__init__(context)
         self.pending: dict[int, SessionEnd] = {}  # by session number
+        self._last_received: dict[int, int] = {}  # lease ids, for some of the pending sessions
         self.timeouts = timeouts
         self.callers: list[tuple[int, asyncio.Future[bool]]] = []
         self._error: Exception | None = None  # set once the leader has ended
 
-    def close(self, session_id: str) -> asyncio.Future[bool]:
-        """Returns whether the session existed, once its end is durable."""
+    def close(self, session_id: str, last_lease_id: int | None = None) -> asyncio.Future[bool]:
+        """Returns whether the session existed, once its end is durable. The leases after
+        `last_lease_id` have not reached the consumer."""
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self._error is not None:
             result.set_exception(self._error)
@@ -41,6 +45,8 @@ class SessionClosings(LeaderPart):
             result.set_result(False)
         else:
             self.pending[number] = SessionEnd.CLOSED
+            if last_lease_id is not None:
+                self._last_received[number] = last_lease_id
             self.callers.append((number, result))
             self._wake()
         return result
@@ -63,6 +69,15 @@ class SessionClosings(LeaderPart):
         self.pending.setdefault(number, end)
         self._wake()
 
+    def with_unreceived(self, releases: pb.SettleRequest | None) -> pb.SettleRequest | None:
+        """Adds undelivered releases of the leases that were on their way to a closing consumer."""
+        for number, last_lease_id in self._last_received.items():
+            for lease_id in self._queue.leases_of.get(number, ()):
+                if lease_id > last_lease_id:
+                    releases = releases or pb.SettleRequest()
+                    add_release(releases, lease_id, 0, 0, is_undelivered=True)
+        return releases
+
     def add_to(self, update: QueueUpdate) -> None:
         if self.pending:
             # The column is flat: each session's number is followed by its SessionEnd.
@@ -75,6 +90,7 @@ class SessionClosings(LeaderPart):
         sessions = self._queue.sessions
         for number in [number for number in self.pending if number not in sessions]:
             del self.pending[number]
+            self._last_received.pop(number, None)
             self.timeouts.forget(number)
             self._wake()  # Another consumer may be the active one now.
         for number, result in self.callers:

@@ -11,10 +11,18 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from node.delivery.queue.leader.context import QueueContext
-from node.delivery.queue.leader.session_closings import SessionClosings
+from node.delivery.queue.leader.session_closings import SessionClosings, SessionEnd
+from node.partition.queues.rows import Session
 from node.partition.queues.update import QueueUpdate
 
+SHARED_CONSUMER_NAME = "shared by node "  # followed by the node's id
+
 _session_id_of = attrgetter("session_id")
+
+
+def is_native_consumer(session: Session) -> bool:
+    """Returns whether the session belongs to a Consume stream, and not to a pull or an adapter."""
+    return session.timeout_ms > 0 and not session.consumer_name.startswith(SHARED_CONSUMER_NAME)
 
 
 class SessionUpdates:
@@ -22,6 +30,7 @@ class SessionUpdates:
 
     def __init__(self, context: QueueContext, closings: SessionClosings) -> None:
         self._queue = context.queue
+        self._settings = context.settings
         self._consumers = context.consumers
         self._closings = closings
         # These hold session ids, and describe the update in flight.
@@ -33,9 +42,9 @@ class SessionUpdates:
         settles and expires the leases with these ids."""
         self._opened = frozenset(map(_session_id_of, update.opened))
         self._closings.add_to(update)
-        if expired:
+        if expired or update.closed:
             # Replicas cannot see connections. They must tell a lost consumer from a slow one.
-            update.disconnected = self._disconnected_holders(expired)
+            update.disconnected = (*self._lost_holders(expired), *self._lost_native_consumers())
         self._add_presence(update)
         self._losing_records = self._holders_and_closing((*expired, *settled))
 
@@ -62,15 +71,28 @@ class SessionUpdates:
         update.presence = presence.unrecorded()
         update.had_consumer = presence.had_consumer and not self._queue.had_consumer
 
-    def _disconnected_holders(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
-        """Returns the sessions that hold these leases and have lost their Consume stream."""
+    def _lost_holders(self, lease_ids: Iterable[int]) -> Iterable[int]:
+        """Returns the sessions that hold these expired leases, and may have crashed on a record."""
         numbers = dict.fromkeys(self._queue.leases[lease_id].session for lease_id in lease_ids)
-        disconnected = []
-        for number in numbers:
-            session = self._queue.sessions[number]
-            if session.timeout_ms and self._consumers.get(session.session_id) is None:
-                disconnected.append(number)
-        return tuple(disconnected)
+        return filter(self._may_have_crashed, numbers)
+
+    def _may_have_crashed(self, number: int) -> bool:
+        session = self._queue.sessions[number]
+        if session.timeout_ms:
+            return self._consumers.get(session.session_id) is None
+        # A pull has no connection to lose. If it holds one record, that is the one that failed.
+        settings = self._settings()
+        # SQS queues and Kafka's share groups define their limits by the number of receives.
+        limits_receives = settings.count_every_delivery and not settings.is_declared
+        has_several = self._queue.held_by.get(number, 0) > 1
+        return has_several and settings.failed_attempts_max > 0 and not limits_receives
+
+    def _lost_native_consumers(self) -> Iterable[int]:
+        """Yields the sessions that have timed out, and may have prefetched their records."""
+        for number, end in self._closings.pending.items():
+            session = self._queue.sessions.get(number)
+            if end is SessionEnd.LOST and session is not None and is_native_consumer(session):
+                yield number
 
     def _holders_and_closing(self, lease_ids: Iterable[int]) -> list[str]:
         """Returns the ids of the sessions that hold these leases or are being closed."""

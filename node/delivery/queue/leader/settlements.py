@@ -15,6 +15,7 @@ from node.base.background.timing import Timer
 from node.delivery.queue.leader.admission import ConsumerAdmission
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.delivery.queue.leader.late_settlements import LateSettlements, LeaseReclaims
+from node.delivery.queue.leader.session_updates import is_native_consumer
 from node.delivery.queue.leader.settle_calls import (
     DELAY,
     EXTENDED_WIDTH,
@@ -95,6 +96,8 @@ class QueueSettlements(LeaderPart):
         if self._waiting:
             self._wake()
         batch = SettlementBatch.of(self._in_flight)
+        if batch.undelivered and self._purged_below:
+            self._keep_spared_records(batch)
         if own is not None:
             batch.add(own)
         self._own_releases = 0 if own is None else len(own.returned) // RETURNED_WIDTH
@@ -108,6 +111,20 @@ class QueueSettlements(LeaderPart):
         if batch.reclaims and not self._admission.choose_active():
             batch.reclaimed = self.reclaims.find(batch)
         return batch
+
+    def _keep_spared_records(self, batch: SettlementBatch) -> None:
+        """Keeps the records that a native consumer had prefetched before a purge, and now returns.
+
+        The purge has not counted them, and would remove them if they came back as undelivered.
+        """
+        spared = set()
+        for entry in batch.undelivered:
+            lease_id = batch.returned[entry * RETURNED_WIDTH]
+            lease = self._queue.leases.get(lease_id) if lease_id < self._purged_below else None
+            if lease is not None and is_native_consumer(self._queue.sessions[lease.session]):
+                spared.add(entry)
+        batch.undelivered = [entry for entry in batch.undelivered if entry not in spared]
+        batch.interrupted = sorted(spared.union(batch.interrupted))
 
     def _calls_that_fit(self) -> int:
         """Returns how many waiting calls may share an update.

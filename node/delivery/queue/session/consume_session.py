@@ -80,7 +80,7 @@ class ConsumeSession(ConsumerSession):
                         self._settlements.flush_acks()
                     case "close":
                         self._stream.close()
-                        await self._session.close()
+                        await self._session.close(_received(request.close))
                         break
                     case _:
                         self._control_flow(request, self._session.credit)
@@ -130,6 +130,13 @@ class ConsumeSession(ConsumerSession):
             answers.interrupt()
         if self._settlements.send(plan, is_ack=is_ack, may_defer=may_defer):
             answers.expect_delivery()
+
+
+def _received(close: pb.CloseSession) -> dict[int, int] | None:
+    """Returns the consumer's last lease id by partition, or None if it has not named them."""
+    if not close.HasField("received"):
+        return None
+    return {last.partition: last.lease_id for last in close.received.last_lease_ids}
 
 
 def _is_whole_lease(settlement: pb.Settlement) -> bool:

@@ -155,8 +155,11 @@ class QueueSession:
         self._node.heartbeats.remove(self.heartbeats.liveness)
         self.credit.stop()
 
-    async def close(self) -> None:
-        """Releases the records at once. A partition without a leader does so at the timeout."""
+    async def close(self, received: Mapping[int, int] | None = None) -> None:
+        """Releases the records at once. A partition without a leader does so at the timeout.
+
+        `received` has the last lease id that reached the consumer from each partition, if known.
+        """
         self._phase = _Phase.CLOSING
         self.credit.stop()
         self.settlements.flush_acks()
@@ -164,12 +167,12 @@ class QueueSession:
         # survive the close, and withhold records from other consumers.
         settles = self.settlements.unanswered
         await wait_until(lambda: not settles and self._is_attached(), self._answered, _CLOSE_S_MAX)
-        await self.close_everywhere()
+        await self.close_everywhere(received)
 
-    async def close_everywhere(self) -> None:
+    async def close_everywhere(self, received: Mapping[int, int] | None = None) -> None:
         """Ends the session in all partitions that have a leader, even after `stop`."""
         await self._node.settling.close_session(
-            self._topic, self.partitions, self._consumer, _CLOSE_S_MAX
+            self._topic, self.partitions, self._consumer, _CLOSE_S_MAX, received
         )
 
     @property

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -83,14 +83,22 @@ class SettlementForwarder:
         await ask_all(list(plan.rounds), ask, comes_last=partial(self._router.lacks_leader, topic))
 
     async def close_session(
-        self, topic: Topic, partitions: Sequence[int], consumer: own.OpenConsumer, within_s: float
+        self,
+        topic: Topic,
+        partitions: Sequence[int],
+        consumer: own.OpenConsumer,
+        within_s: float,
+        received: Mapping[int, int] | None,
     ) -> None:
-        """Closes the consumer's session in each partition whose leader answers in time."""
-        request = own.CloseSessionRequest(
-            subscription_id=consumer.subscription_id, session_id=consumer.session_id
-        )
+        """Closes the consumer's session in each partition whose leader answers in time. Leases
+        beyond the ids in `received` are released as undelivered."""
 
         async def close(partition: int) -> None:
+            request = own.CloseSessionRequest(
+                subscription_id=consumer.subscription_id,
+                session_id=consumer.session_id,
+                last_lease_id=None if received is None else received.get(partition, 0),
+            )
             group_id = self._router.group_id(topic, partition)
             await self._router.ask(group_id, self._close, request, Deadline(within_s))
 
@@ -136,5 +144,6 @@ class SettlementForwarder:
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
         leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
-        was_open = await leader.closings.close(request.session_id)
+        last_lease_id = request.last_lease_id if request.HasField("last_lease_id") else None
+        was_open = await leader.closings.close(request.session_id, last_lease_id)
         return own.CloseSessionResponse(was_open=was_open)

@@ -213,7 +213,6 @@ def subscription_config_of(
         single_active_consumer=config.single_active_consumer,
         message_groups=config.message_groups or None,
         selector=config.selector or None,
-        # This also turns off the isolation of suspects, which would override a prefetch count.
         count_every_delivery=True,
     )
     subscription.declared.ClearField("stream")  # Older nodes do not know it, even if it is false.

@@ -179,7 +179,7 @@ final class Inbox {
   /** A stream's record needs no release, because the position stays in front of it. */
   private static void giveBack(LeasedRecord record) {
     if (record.leaseId != 0) {
-      record.release();
+      record.ledger.settle(record, LeasedRecord.RELEASE_UNSEEN);
     }
   }
 

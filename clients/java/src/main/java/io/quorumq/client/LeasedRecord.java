@@ -22,6 +22,10 @@ public final class LeasedRecord extends StoredRecord {
   static final Settlement RELEASE =
       Settlement.newBuilder().setRelease(Release.getDefaultInstance()).build();
 
+  /** Releases a record that the program has not received, which therefore uses no attempt. */
+  static final Settlement RELEASE_UNSEEN =
+      Settlement.newBuilder().setRelease(Release.newBuilder().setUndelivered(true)).build();
+
   private static final int REASON_BYTES_MAX = 1_000;
 
   /** A record only moves forward through these states, and can skip any of them. */

@@ -7,6 +7,7 @@ import io.quorumq.v1.Extend;
 import io.quorumq.v1.Heartbeat;
 import io.quorumq.v1.OffsetRange;
 import io.quorumq.v1.OpenSession;
+import io.quorumq.v1.ReceivedLeases;
 import io.quorumq.v1.Settle;
 import io.quorumq.v1.Settled;
 import io.quorumq.v1.Settlement;
@@ -343,13 +344,20 @@ final class QueueLedger extends Ledger {
   void beginStream(OpenSession.Builder open) {
     unanswered.values().forEach(sent -> sent.ranges().forEach(range -> requeue(range, true)));
     unanswered.clear();
+    partitions.values().forEach(partition -> partition.inFlight = 0);
+    open.addAllLastLeaseIds(received().getLastLeaseIdsList());
+  }
+
+  /** Returns the last lease that has arrived from each partition. */
+  ReceivedLeases received() {
+    ReceivedLeases.Builder leases = ReceivedLeases.newBuilder();
     partitions.forEach(
         (number, partition) -> {
-          partition.inFlight = 0;
           if (partition.lastLeaseId != 0) {
-            open.addLastLeaseIdsBuilder().setPartition(number).setLeaseId(partition.lastLeaseId);
+            leases.addLastLeaseIdsBuilder().setPartition(number).setLeaseId(partition.lastLeaseId);
           }
         });
+    return leases.build();
   }
 
   @Override

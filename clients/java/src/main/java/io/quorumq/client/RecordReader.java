@@ -39,6 +39,10 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
   private final Fetcher fetcher;
 
   private final Map<Integer, Long> positions;
+
+  /** The first offset of each partition that could not be read. */
+  private final Map<Integer, Long> skipped = new HashMap<>();
+
   private final Deque<StoredRecord> records = new ArrayDeque<>();
   private long positionAfterRecords;
   private boolean closed;
@@ -106,13 +110,20 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
     }
   }
 
-  /** Stores the current positions in a stream subscription. This also works after closing. */
+  /**
+   * Stores the current positions in a stream subscription, but none beyond a record that was
+   * skipped. This also works after closing.
+   */
   public void commit(String subscription) {
     var request = CommitRequest.newBuilder().setTopic(topic.name).setTopicId(topic.id());
-    positions()
-        .forEach(
-            (partition, offset) ->
-                request.addPositionsBuilder().setPartition(partition).setPosition(offset));
+    synchronized (fetcher) {
+      positions.forEach(
+          (partition, offset) ->
+              request
+                  .addPositionsBuilder()
+                  .setPartition(partition)
+                  .setPosition(skipped.getOrDefault(partition, offset)));
+    }
     cluster
         .request(
             MessagingServiceGrpc.getCommitMethod(), request.setSubscription(subscription).build())
@@ -138,7 +149,14 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
       }
       Fetcher.Event event = fetcher.poll();
       if (event != null) {
-        accept(event);
+        try {
+          accept(event);
+        } catch (QuorumqException e) {
+          if (event.first() < event.next()) {
+            skipped.putIfAbsent(event.partition(), event.first());
+          }
+          throw e;
+        }
       } else if (fetcher.hasEnded() || !Time.await(fetcher, deadline)) {
         return false;
       }

@@ -224,7 +224,8 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
         && stream.isSent()
         && (stream.areAssignmentsConfirmed() || now - closingSince > ASSIGNMENTS_AWAITED)) {
       phase = Phase.CLOSE_SENT;
-      send(ConsumeRequest.newBuilder().setClose(CloseSession.getDefaultInstance()).build());
+      CloseSession.Builder close = CloseSession.newBuilder().setReceived(queue.received());
+      send(ConsumeRequest.newBuilder().setClose(close).build());
       call.halfClose();
     } else if (now - sentAt
         > opening.getSessionTimeoutMs() * Time.MILLISECOND / HEARTBEATS_PER_TIMEOUT) {
@@ -329,7 +330,11 @@ final class Session implements Call.Listener<ConsumeResponse>, Ledger.Origin {
       inbox.report(
           e.withContext(
               "partition " + delivery.getPartition() + ", offset " + delivery.getBaseOffset()));
-      if (isQueue && phase == Phase.OPEN) {
+      if (!isQueue) {
+        stream.stopBefore(delivery);
+        return;
+      }
+      if (phase == Phase.OPEN) {
         send(queue.refusal(delivery, e));
       }
     }

@@ -36,6 +36,9 @@ final class StreamLedger extends Ledger {
     long nextOffset;
     long committed;
 
+    /** The offset after the last batch that could not be decoded. */
+    long unreadableEnd;
+
     /** The highest position that was sent on the current stream, and on any stream. */
     long sent;
 
@@ -59,6 +62,11 @@ final class StreamLedger extends Ledger {
       nextOffset = event.getPosition();
       committed = nextOffset;
       sent = nextOffset;
+    }
+
+    /** Returns whether committing the delivery would skip records that could not be decoded. */
+    boolean isBlocked(Delivery delivery) {
+      return nextOffset < unreadableEnd && unreadableEnd <= delivery.getBaseOffset();
     }
 
     long reached() {
@@ -113,11 +121,24 @@ final class StreamLedger extends Ledger {
     inbox.announce(onRevoked, partition);
   }
 
-  void deliver(Delivery delivery, List<StoredRecord> records, long now) {
+  /** Returns the assignment that takes the delivery, or null if it must be ignored. */
+  private Assignment recipientOf(Delivery delivery) {
     Assignment assignment = assignments.get(delivery.getPartition());
-    if (assignment == null
-        || assignment.generation != delivery.getGeneration()
-        || inbox.isStopped()) {
+    boolean isCurrent = assignment != null && assignment.generation == delivery.getGeneration();
+    return isCurrent && !assignment.isBlocked(delivery) && !inbox.isStopped() ? assignment : null;
+  }
+
+  /** Keeps the position in front of a batch that could not be decoded. */
+  void stopBefore(Delivery delivery) {
+    Assignment assignment = recipientOf(delivery);
+    if (assignment != null && assignment.nextOffset < delivery.getNextOffset()) {
+      assignment.unreadableEnd = delivery.getNextOffset();
+    }
+  }
+
+  void deliver(Delivery delivery, List<StoredRecord> records, long now) {
+    Assignment assignment = recipientOf(delivery);
+    if (assignment == null) {
       return;
     }
     for (StoredRecord stored : records) {

@@ -1,0 +1,87 @@
+"""A record that no handler has seen uses no attempt, even in a queue that counts every delivery."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.conformance.delivery_backends import with_client
+
+pytestmark = pytest.mark.longer
+
+JOBS = 12
+POISON = b"3"
+
+
+async def named_queue(client, jobs=JOBS):
+    """Returns the topic and the subscription of a queue that allows two attempts."""
+    queue = (await client.routing.declare_queue("jobs", delivery_limit=1)).queue
+    async with client.producer(queue.topic) as producer:
+        for number in range(jobs):
+            producer.send(b"%d" % number)
+    return queue.topic, queue.subscription
+
+
+async def account(client):
+    return (await client.routing.get_queue("jobs")).account
+
+
+@with_client(nodes=1, until_s=600)
+async def test_a_shrinking_window_uses_no_attempts(cluster, client):
+    names = await named_queue(client, 400)
+    counts = []
+
+    async def handle(record):
+        counts.append((record.delivery_count, record.failed_attempts))
+        if len(counts) % 100 == 50:
+            await asyncio.sleep(4)
+        if len(counts) == 400:
+            consumer.stop()
+
+    async with client.consumer(*names) as consumer:
+        await consumer.run(handle)
+    assert set(counts) == {(1, 0)}
+
+
+@with_client(nodes=1, until_s=600)
+async def test_an_expired_pull_blames_only_the_poisonous_record(cluster, client):
+    names = await named_queue(client)
+    crashes = 0
+    while pulled := await client.pull(*names, JOBS, lease_ms=1_000, wait_ms=5_000):
+        if POISON in [one.record.value for one in pulled]:
+            crashes += 1
+        else:
+            await client.settle([one.receipt for one in pulled])
+    assert ((await account(client)).acknowledged, crashes) == (JOBS - 1, 3)
+
+
+@with_client(nodes=1, until_s=600)
+async def test_a_crash_spares_the_prefetched_records(cluster, client):
+    names = await named_queue(client)
+
+    async def crashes():
+        consumer = await client.consumer(*names, session_timeout_ms=5_000).start()
+        while records := await consumer.getmany(1, timeout_ms=20_000):
+            if records[0].value == POISON:
+                await consumer._tasks.close()  # Its session is left to time out.
+                await consumer.close(timeout_ms=0)
+                return True
+            records[0].ack()
+            await records[0].settled()
+        await consumer.close()
+        return False
+
+    while await crashes():
+        pass
+    assert (await account(client)).acknowledged == JOBS - 1
+
+
+@with_client(nodes=1, until_s=600)
+async def test_a_purge_removes_no_prefetched_record_later(cluster, client):
+    names = await named_queue(client)
+    async with client.consumer(*names, window_records=5) as consumer:
+        await asyncio.sleep(1)
+        assert await client.routing.purge_queue("jobs") == JOBS - 5
+        consumer.stop()
+    assert (await account(client)).waiting == 5
