@@ -177,11 +177,10 @@ CASES = {
             *[
                 (
                     f"quorumq_subscription_{name}",
-                    {**SUBSCRIPTION, **NODE, **of_mqtt},
+                    {**SUBSCRIPTION, **NODE, "subscription": "mqtt-mapping"},
                     values,
                     values,
                 )
-                for of_mqtt in ({"topic": "a/mqtt-session-1"}, {"subscription": "mqtt-mapping"})
                 for name, values in (("backlog_records", "9x200"), ("consumers", "0x200"))
             ],
         ],

@@ -309,7 +309,7 @@ class DestinationDirectory:
         return subscribers
 
     def _belongs_to_queue(self, topic: Topic) -> bool:
-        if settings_of(topic).retention_keeps_backlog:
+        if settings_of(topic).is_set_to_keep_backlog:
             return False
         return any(queue.owns_topic for queue in self._queues.of_topic(topic.name))
 

@@ -17,7 +17,7 @@ from node.base.work.pace import paced
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.survey import is_surveyed, surveyed_topics
 from node.store.metadata.topics.model import REPLICATION_FACTOR, Topic
-from node.store.metadata.topics.topic_settings import with_defaults
+from node.store.metadata.topics.topic_settings import has_kafka_retention, with_defaults
 from node.store.metadata.topology import PartitionMove, PartitionReplicas, Topology
 
 __all__ = [
@@ -28,6 +28,7 @@ __all__ = [
     "PartitionReplicas",
     "Topic",
     "TopologyApi",
+    "has_kafka_retention",
     "with_defaults",
 ]
 

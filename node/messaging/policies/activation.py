@@ -21,10 +21,13 @@ async def add_activated_topic(estimate: Estimate, topic: Topic) -> None:
     """Adds the questions about a topic and its queues to the estimate."""
     change = estimate.change
     subject = topic_subject(change.old, topic)
-    values = TopicVersion(topic, subject, change.new_policies.matching(subject)).values()
+    version = TopicVersion(topic, subject, change.new_policies.matching(subject))
+    values = version.values()
     if values:
         estimate.report.impact.changed_topics += 1
     request = stricter.retention_request({}, values)
+    settings = version.effective_settings()
+    stricter.set_kept_backlog(request, settings, settings)
     request.counts_deadlines = not owning_queue(change.old, topic)  # Its queue would count them.
     estimate.questions.ask(topic, None, request)
 

@@ -15,9 +15,11 @@ from node.store.metadata.policies.queues import (
 )
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.policies.topics import (
+    settings_under,
     topic_values,
 )
 from node.store.metadata.topics.model import Subscription, Topic
+from node.store.metadata.topics.topic_settings import TopicSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,9 @@ class TopicVersion:
     def values(self) -> Values:
         """Returns the effective values of the settings that a policy can set."""
         return plain_values(topic_values(self.row, self.subject, self.policies))
+
+    def effective_settings(self) -> TopicSettings:
+        return settings_under(self.row, self.subject, self.policies)
 
 
 class QueueVersion:

@@ -21,7 +21,7 @@ from node.store.metadata.policies.topics import effective_settings, topic_values
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.names import DEAD_LETTER_QUEUE
 from node.store.metadata.topics.subscription_settings import DECLARED_FIELDS, effective_config
-from node.store.metadata.topics.topic_settings import TIERING_FIELDS
+from node.store.metadata.topics.topic_settings import TIERING_FIELDS, own_config
 from node.v1.definitions_pb2 import StoredFormerQueue, StoredKafkaConfigs
 from quorumq.v1.admin_pb2 import SubscriptionConfig, TopicConfig
 from quorumq.v1.queues_pb2 import QueueConfig
@@ -62,7 +62,7 @@ def unevaluated_settings(
     `is_accepted` says that the router has found a queue whose filters accept the dead letters.
     `lifetime_ms` is that of their source, from `backlog_lifetime_ms`.
     """
-    config = TopicConfig.FromString(topic.settings)
+    config = own_config(topic.settings)
     subject = topic_subject(catalog, topic)
     values = _given(config) | _plain(
         topic_values(topic, subject, policies_of(catalog).matching(subject))
@@ -76,7 +76,7 @@ def unevaluated_settings(
     if is_accepted or any(map(_FILTERS.isdisjoint, queues)):
         # These spare the records that a queue has yet to settle.
         names -= {"retention_consumed", "compaction"}
-        if config.retention_keeps_backlog:
+        if effective_settings(catalog, topic).retention_keeps_backlog:
             names.discard("retention_ms")
     elif not queues:
         names.discard("retention_consumed")  # It removes only what has been read.

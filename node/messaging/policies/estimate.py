@@ -28,8 +28,6 @@ from math import inf
 
 from node.messaging.policies import stricter
 from node.messaging.policies.change import QueueVersion, TopicVersion
-from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.topics.model import Subscription
 from node.store.metadata.topics.subscription_settings import idle_expiry_ms
 from node.store.metadata.topics.topic_settings import settings_of
@@ -58,24 +56,18 @@ def request_for_topic(
     current: TopicVersion,
     planned: TopicVersion,
     *,
-    planned_catalog: TopicCatalog,
     counts_own_settings: bool,
 ) -> PartitionImpactRequest:
-    """A topic loses messages through a shorter or smaller retention, or through compaction.
-
-    `planned_catalog` holds the cluster's topics and policies as they will be after the change.
-    """
+    """A topic loses messages through a shorter or smaller retention, or through compaction."""
     request = stricter.retention_request(current.values(), planned.values())
+    stricter.set_kept_backlog(request, current.effective_settings(), planned.effective_settings())
 
     # A version's `row` is the topic as its owner configured it, without any policy.
     if counts_own_settings and current.row.settings != planned.row.settings:
         current_own = settings_of(current.row)
         planned_own = settings_of(planned.row)
-        # Turning `retention_keeps_backlog` off exposes unread messages to the retention time. The
-        # leaders need that time to count them, and it may come from a policy.
-        retention_ms = effective_settings(planned_catalog, planned.row).retention_ms
         # This adds, for example, compaction that is turned on or begins sooner.
-        stricter.set_cleanup(request, current_own, planned_own, new_retention_ms=retention_ms)
+        stricter.set_cleanup(request, current_own, planned_own)
     return request
 
 

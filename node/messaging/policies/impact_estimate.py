@@ -93,9 +93,7 @@ class Estimate:
             return
         self.findings.describe_topic(old, new)
 
-        request = request_for_topic(
-            old, new, planned_catalog=self.new, counts_own_settings=self._counts_own_settings
-        )
+        request = request_for_topic(old, new, counts_own_settings=self._counts_own_settings)
         has_less_room = request.limits.retention_bytes > 0  # It is set only if it is stricter.
         if has_less_room:
             self.letters_in_transit.add_shrinking(old.row)

@@ -89,20 +89,20 @@ def set_ttl(
             request.earlier_ttls.add(until_ms=period.until_ms, message_ttl_ms=period.ttl_ms)
 
 
-def set_cleanup(
-    request: PartitionImpactRequest,
-    old: TopicSettings,
-    new: TopicSettings,
-    *,
-    new_retention_ms: int,
+def set_kept_backlog(
+    request: PartitionImpactRequest, old: TopicSettings, new: TopicSettings
 ) -> None:
-    """Gives the request those settings of a topic that no policy has, if they remove more.
-    `new_retention_ms` is the retention with the topic's policies applied."""
+    """Tells the request whether retention spares the backlogs of queues. If it no longer does,
+    even an unchanged or a longer retention time removes more. Both settings include policies."""
+    if new.retention_ms and old.retention_keeps_backlog and not new.retention_keeps_backlog:
+        request.limits.retention_ms = new.retention_ms
+    if request.limits.retention_ms and (old.retention_keeps_backlog or new.retention_keeps_backlog):
+        request.cleanup.retention_keeps_backlog = new.retention_keeps_backlog
+
+
+def set_cleanup(request: PartitionImpactRequest, old: TopicSettings, new: TopicSettings) -> None:
+    """Gives the request those settings of a topic that no policy has, if they remove more."""
     cleanup = request.cleanup
-    if new_retention_ms and old.retention_keeps_backlog and not new.retention_keeps_backlog:
-        request.limits.retention_ms = new_retention_ms
-    if request.limits.retention_ms and old.retention_keeps_backlog != new.retention_keeps_backlog:
-        cleanup.retention_keeps_backlog = new.retention_keeps_backlog
     if new.retention_consumed and not old.retention_consumed:
         cleanup.retention_consumed = True
     compacts_sooner = (

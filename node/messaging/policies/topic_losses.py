@@ -40,7 +40,7 @@ async def topic_losses(
     # The consumed records of a queue may still be stored, but are no loss.
     first = max(machine.first_offset, consumed_end if settings.retention_consumed else 0)
 
-    keeps_backlog = settings.retention_keeps_backlog
+    keeps_backlog = settings.is_set_to_keep_backlog
     if cleanup.HasField("retention_keeps_backlog"):
         keeps_backlog = cleanup.retention_keeps_backlog
     ends = _retention_ends(store, request, keeps_backlog=keeps_backlog)

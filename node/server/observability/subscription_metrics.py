@@ -30,7 +30,6 @@ from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.read_only import id_in
 from node.store.metadata.topics.model import (
     GROUPS_TOPIC,
-    SESSION_QUEUE_PREFIX,
     Subscription,
     SubscriptionKind,
     Topic,
@@ -223,9 +222,8 @@ class SubscriptionSums:
         )
 
     def _waits_on_purpose(self, topic: str, row: Subscription, age_ms: int) -> bool:
-        """A backlog needs no consumer in an MQTT session, a passive topic or a delay queue."""
-        is_session = f"/{SESSION_QUEUE_PREFIX}" in topic
-        return is_session or topic in self._passive_topics or age_ms < (self._delay_ms(row) or 0)
+        """A backlog needs no consumer in a passive topic or a delay queue."""
+        return topic in self._passive_topics or age_ms < (self._delay_ms(row) or 0)
 
     def _delay_ms(self, row: Subscription) -> int | None:
         if row.kind is not SubscriptionKind.QUEUE:

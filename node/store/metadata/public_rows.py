@@ -11,7 +11,12 @@ from node.store.metadata.copies import former_names, is_inert
 from node.store.metadata.topics import subscription_settings
 from node.store.metadata.topics.model import Subscription, Topic
 from node.store.metadata.topics.replication import pending_factor
-from node.store.metadata.topics.topic_settings import TIERING_FIELDS, settings_of, with_defaults
+from node.store.metadata.topics.topic_settings import (
+    TIERING_FIELDS,
+    own_config,
+    settings_of,
+    with_defaults,
+)
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
@@ -33,7 +38,7 @@ def cached_topic_config(topic: Topic) -> pb.TopicConfig:
 
 @lru_cache(maxsize=64)  # The topics of a long list have few different settings.
 def _config(settings: bytes, partitions: int, factor: int, is_shared: bool) -> pb.TopicConfig:
-    config = with_defaults(pb.TopicConfig.FromString(settings))
+    config = with_defaults(own_config(settings))
     config.partitions = partitions
     config.replication_factor = factor
     if is_shared:

@@ -184,10 +184,14 @@ def test_the_leader_notices_a_connection_whose_end_nobody_has_reported(monkeypat
     with_mqtt.run(scenario)
 
 
-def test_a_full_backlog_drops_its_oldest_messages_but_none_in_flight(monkeypatch):
-    monkeypatch.setattr(names, "BACKLOG_RECORDS_MAX", 3)
+async def limit_sessions(cluster, length):
+    async with await ClusterBackend(cluster).connect() as native:
+        await native.policies.set_policy("short", "^mqtt-session-", length_max=length)
 
+
+def test_a_full_backlog_drops_its_oldest_messages_but_none_in_flight():
     async def scenario(cluster):
+        await limit_sessions(cluster, 3)
         client = await subscriber(cluster, auto_ack=False)
         await publish(cluster, b"sent", qos=2, message_expiry=1)
         await client.take()
@@ -207,10 +211,9 @@ def test_a_full_backlog_drops_its_oldest_messages_but_none_in_flight(monkeypatch
 
 
 @pytest.mark.longer
-def test_a_message_that_is_delivered_from_the_buffer_does_not_count_as_dropped(monkeypatch):
-    monkeypatch.setattr(names, "BACKLOG_RECORDS_MAX", 3)
-
+def test_a_message_that_is_delivered_from_the_buffer_does_not_count_as_dropped():
     async def scenario(cluster):
+        await limit_sessions(cluster, 3)
         client = await subscriber(cluster, auto_ack=False, receive_max=1)
         await publish(cluster, *numbers(10))
         await asyncio.sleep(1)

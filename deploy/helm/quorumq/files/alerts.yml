@@ -186,16 +186,16 @@ groups:
           summary: "{{ $labels.instance }} refuses requests: more is asked of it than it can do."
       - alert: QuorumqNobodyConsumes
         # A delay queue needs no consumer, and one that pulls has no session between its pulls.
-        # An MQTT session waits for its client on purpose, and the broker itself reads for a mapping.
+        # The broker itself reads for an MQTT mapping.
         # "(others)" mixes all of these, whereas a stuck subscription gets series of its own.
-        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records{topic!~".*/mqtt-session-.*",topic!="(others)",subscription!="mqtt-mapping"}) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled or quorumq_subscription_passive)
+        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records{topic!="(others)",subscription!="mqtt-mapping"}) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled or quorumq_subscription_passive)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} records are in the backlog of {{ $labels.topic }} ({{ $labels.subscription }}), which has no consumer."
       - alert: QuorumqConsumersBehind
         # Where work takes longer, or records are delayed on purpose, it needs another limit.
-        # MQTT sessions are left out, because they exist to wait for clients that are offline.
+        # An MQTT session whose client is offline raises only QuorumqNobodyConsumes.
         expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds{topic!~".*/mqtt-session-.*",topic!="(others)"}) > 1800 unless (max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) < max by (job, topic, subscription) (quorumq_subscription_delay_seconds) + 60 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0) unless on (job, topic, subscription) quorumq_subscription_passive
         for: 5m
         labels: {severity: ticket}

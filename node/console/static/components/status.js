@@ -68,9 +68,9 @@ function activityStatus(it) {
   if (it.dead_letter_wait_reason) return badge("warning", "Dead letters wait");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
   if (it.consumers || it.name === MQTT_MAPPING) return badge("good", "Active");
-  if (isMqttSession(it)) return badge("neutral", "Offline");
-  if (it.polled_partitions) return badge("good", "Polled");
   const isNeeded = it.backlog_records > it.delayed_records;
+  if (isMqttSession(it)) return badge(isNeeded ? "warning" : "neutral", "Offline");
+  if (it.polled_partitions) return badge("good", "Polled");
   if (isNeeded && it.is_dead_letter_queue) return badge("warning", "Dead letters");
   return isNeeded ? badge("warning", "No consumers") : badge("neutral", "Idle");
 }

@@ -344,8 +344,7 @@ function* replicationProblems({ topics, totals }) {
 // The broker itself reads the subscription of this name.
 export const MQTT_MAPPING = "mqtt-mapping";
 
-/** The backlog of a session is no problem, because it exists to wait for its client.
- * @param {Api.SubscriptionStatistics} it */
+/** @param {Api.SubscriptionStatistics} it */
 export function isMqttSession({ topic }) {
   return topic.includes("/mqtt-session-");
 }
@@ -411,7 +410,6 @@ export function* subscriptionProblems(it, samples) {
         : "Check that the queues behind its dead-letter exchange accept messages.",
     );
   }
-  if (isMqttSession(it)) return;
   const backlog = history((old) => old.backlog_records - old.delayed_records);
   const middle = backlog[backlog.length >> 1];
   // Leases prove nothing, because the pending entries of a Redis consumer outlive it.
@@ -427,10 +425,13 @@ export function* subscriptionProblems(it, samples) {
       );
     }
   } else if (due > 0 && !isConsumed && !it.is_partial) {
+    const advice = isMqttSession(it)
+      ? "Its MQTT client is offline. Delete the session if the client will not return, or limit it with a policy."
+      : `Start a consumer, or delete the ${noun} if it is no longer needed.`;
     yield toSummary(
       "warning",
       `${name} has no consumers`,
-      `It has a backlog of ${plural(due, "record")}. Start a consumer, or delete the ${noun} if it is no longer needed.`,
+      `It has a backlog of ${plural(due, "record")}. ${advice}`,
     );
   } else if (due - backlog[0] >= GROWTH_RECORDS_MIN && backlog[0] < middle && middle < due) {
     yield toSummary(

@@ -158,7 +158,7 @@ def share_name(shared_filter: str) -> str:
 
 
 def _spec(topic_filter: str) -> QueueSpec:
-    """A share has the same limits as a session."""
+    """A share has the same settings as a session."""
     one = StoredFilter(filter=topic_filter, qos=SHARE_QOS_MAX, retain_as_published=True)
     filters = StoredFilters(filters=[one], is_share=True).SerializeToString()
     spec = session_spec("")

@@ -11,13 +11,10 @@ from node.store.metadata.copies import is_live
 from node.store.metadata.routing.filter_index import OWNER_ATTRIBUTE, SESSION_ATTRIBUTE
 from node.store.metadata.topics.model import SESSION_QUEUE_PREFIX, SHARE_QUEUE_PREFIX
 from node.store.metadata.topics.names import NAME_BYTES_MAX, escape
+from node.store.metadata.topics.topic_settings import MQTT_DEDUP_IDS_MAX
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, QueueConfig
 
 SESSION_PREFIX = SESSION_QUEUE_PREFIX
-BACKLOG_RECORDS_MAX = 100_000
-# This is the topic's retention. A limit of the queue would read its backlog at every load.
-BACKLOG_BYTES_MAX = 1 << 30
-DEDUP_IDS_MAX = 2_000  # They are read at every load too.
 
 _SHOWN_ID_BYTES_MAX = 2_048
 _HASHED_ID_CHARACTERS = 64
@@ -60,17 +57,10 @@ def owner_attribute(owner: str) -> bytes:
 
 
 def session_spec(client_id: str, owner: str | None = None) -> QueueSpec:
-    """Returns the declaration of a session's queue. The length limit is given as a policy, so that
-    a policy of the cluster can raise it."""
-    request = DeclareQueueRequest(
-        config=QueueConfig(durable=True),
-        policy=QueueConfig(length_max=BACKLOG_RECORDS_MAX),
-        partitions=1,
-        shared=True,
-    )
+    """Returns the declaration of a session's queue, which only a policy limits."""
+    request = DeclareQueueRequest(config=QueueConfig(durable=True), partitions=1, shared=True)
     spec = spec_of(request)
-    spec.topic_config.retention_bytes = BACKLOG_BYTES_MAX
-    spec.topic_config.dedup_window_count = DEDUP_IDS_MAX
+    spec.topic_config.dedup_window_count = MQTT_DEDUP_IDS_MAX  # They are read at every load.
     spec.topic_config.dedup_window_ms = 0
     attributes = {SESSION_ATTRIBUTE: client_id.encode()[:_SHOWN_ID_BYTES_MAX]}
     if owner is not None:

@@ -261,7 +261,7 @@ class QueueDeclarations:
             named_topic, subscription = named
             if spec.may_name(named_topic.name):
                 return named_topic.name, named_topic, subscription.name
-        if topic and spec.spare_topic and settings_of(topic).retention_keeps_backlog:
+        if topic and spec.spare_topic and settings_of(topic).is_set_to_keep_backlog:
             # A subscription called `queue` would be a second queue, with the spare topic's name.
             spare = self._catalog.topic_by_name(spec.spare_topic)
             return spec.spare_topic, spare, _SPARE_SUBSCRIPTION

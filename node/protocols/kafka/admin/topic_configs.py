@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from node.api.topics.definitions import kafka_configs_of
-from node.api.topics.topology import BYTES_LIMIT, Topic, with_defaults
+from node.api.topics.topology import BYTES_LIMIT, Topic, has_kafka_retention, with_defaults
 from node.protocols.kafka.admin.config_types import (
     DEFAULTS,
     POLICY,
@@ -157,6 +157,8 @@ class TopicConfigs:
             if name in to_apply:
                 _apply_config(settings, name, to_apply[name])
         _set_policies(settings, policies)
+        if settings.retention_ms != self.settings.retention_ms:
+            _keep_backlog_by_default(settings, given)
         if is_set(self.imposed, ENABLE) and any(local_limits({**given, ENABLE: "true"}).values()):
             # A policy shows tiering as enabled, so a client sets a local limit without enabling it.
             given.setdefault(ENABLE, "true")
@@ -205,6 +207,15 @@ def _apply_config(settings: pb.TopicConfig, name: str, value: str) -> None:
         settings.batch_bytes_max = max(batch_bytes_max, settings.record_bytes_max)
     elif name not in _RETENTION_MINIMUMS and value == DEFAULTS[name]:
         settings.ClearField(_FIELDS[name])  # Nodes of older releases refuse these fields.
+
+
+def _keep_backlog_by_default(settings: pb.TopicConfig, given: Mapping[str, str]) -> None:
+    """Protects the queues of a topic that gets Kafka's default retention, but not from its
+    creation by a Kafka client."""
+    is_default = settings.retention_ms and "retention.ms" not in given
+    is_decided = settings.HasField("retention_keeps_backlog")
+    if is_default and not is_decided and not has_kafka_retention(settings, given):
+        settings.retention_keeps_backlog = True
 
 
 def _set_local_limits(settings: pb.TopicConfig, limits: Mapping[str, int]) -> None:

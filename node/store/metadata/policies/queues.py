@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import fields, replace
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from node.store.metadata.drained_queues import is_drained
@@ -19,6 +20,7 @@ from node.store.metadata.mirrors.tables import MirrorTables
 from node.store.metadata.policies.earlier_ttls import ttl_periods
 from node.store.metadata.policies.exemptions import (
     exemptions_version,
+    is_mqtt_queue,
     queue_exemptions,
     without_exempt,
 )
@@ -57,6 +59,8 @@ from quorumq.v1.queues_pb2 import DEAD_LETTER_STRATEGY_AT_LEAST_ONCE, QueueConfi
 
 _RULE_FIELDS = tuple(field.name for field in fields(QueueRules) if field.name in QUEUE_FIELDS)
 _UNLIMITED = -1  # A delivery limit is `failed_attempts_max` - 1, and 0 attempts mean no limit.
+# MQTT sessions and shared subscriptions of earlier releases store this limit, which nobody chose.
+_FORMER_MQTT_LENGTH = 100_000
 
 
 class _Derived(NamedTuple):
@@ -85,9 +89,26 @@ def _may_expire(settings: QueueSettings) -> bool:
     return bool(settings.idle_expiry_ms or (rules and (rules.auto_delete or rules.idle_expiry_ms)))
 
 
+def _has_former_mqtt_limit(catalog: TopicTables, row: Subscription, plain: QueueSettings) -> bool:
+    has_length = plain.rules is not None and plain.rules.length_max == _FORMER_MQTT_LENGTH
+    return has_length and is_mqtt_queue(catalog, row)
+
+
+def _own_settings(catalog: TopicTables, row: Subscription) -> QueueSettings:
+    settings = queue_settings(row.settings)
+    return _unlimited(row.settings) if _has_former_mqtt_limit(catalog, row, settings) else settings
+
+
+@lru_cache(maxsize=8)
+def _unlimited(settings: bytes) -> QueueSettings:
+    config = SubscriptionConfig.FromString(settings)
+    config.policy.ClearField("length_max")
+    return queue_settings(config.SerializeToString())
+
+
 def _cached_settings(catalog: TopicTables, row: Subscription) -> QueueSettings:
     if not (policies := policies_of(catalog)):
-        return queue_settings(row.settings)
+        return _own_settings(catalog, row)
     version = exemptions_version(catalog, row) if policies.sets("idle_expiry_ms") else 0
     cached = catalog.policy_results.get(row.subscription_id)
     if isinstance(cached, _Derived) and cached.exemptions_version == version:
@@ -95,7 +116,7 @@ def _cached_settings(catalog: TopicTables, row: Subscription) -> QueueSettings:
     # The caller's row may be outdated, and must not determine what is cached.
     if (current := catalog.subscription(row.number)) is None:
         return queue_settings(row.settings)
-    settings = queue_settings(current.settings)
+    settings = _own_settings(catalog, current)
     topic = catalog.topic(row.topic)
     subject = queue_subject(catalog, current)
     if topic and subject and (matched := policies.matching(subject)) != UNMATCHED:
@@ -114,6 +135,8 @@ def subscription_values(catalog: TopicTables, row: Subscription, matched: Matche
     """Returns what applies to a queue subscription under these policies."""
     config = SubscriptionConfig.FromString(row.settings)
     plain = queue_settings(row.settings)  # without policies, and with the defaults filled in
+    if _has_former_mqtt_limit(catalog, row, plain):
+        config.policy.ClearField("length_max")
     own = values_of(config.declared, QUEUE_FIELDS)
     overrides = _declared_policy_values(config, matched)
 

@@ -43,10 +43,10 @@ from node.store.metadata.topics.topic_settings import (
     RETENTION_BYTES_MIN,
     TIERING_FIELDS,
     TopicSettings,
+    own_config,
     settings_of,
 )
 from node.v1 import catalog_pb2
-from quorumq.v1.admin_pb2 import TopicConfig
 from quorumq.v1.policies_pb2 import Policy
 
 _FACTOR = "replication_factor"
@@ -60,7 +60,7 @@ def topic_values(
 
     Compacted and shared topics cannot be tiered, so they ignore a policy's local retention.
     """
-    config = TopicConfig.FromString(topic.settings)
+    config = own_config(topic.settings)
     own = {**values_of(config, TOPIC_LIMITS), _FACTOR: topic.replication_factor}
     fields = without_exempt((_FACTOR, *RETENTION_FIELDS), topic_exemptions(config, subject))
     if not (config.compaction or topic.is_shared):
@@ -116,11 +116,19 @@ def effective_settings(catalog: TopicTables, topic: Topic) -> TopicSettings:
     if isinstance(cached, TopicSettings):
         return cached
     subject = topic_subject(catalog, topic)
-    values = topic_values(topic, subject, policies.matching(subject))
-    retention = {name: values[name].value for name in TOPIC_LIMITS if name in values}
-    settings = replace(settings, **retention)
+    settings = settings_under(topic, subject, policies.matching(subject))
     catalog.policy_results[topic.topic_id] = settings
     return settings
+
+
+def settings_under(topic: Topic, subject: Subject | None, matched: Matched) -> TopicSettings:
+    """Returns a topic's settings with the retention of the `matched` policies applied."""
+    settings = settings_of(topic)
+    values = topic_values(topic, subject, matched)
+    if settings.has_default_retention and values["retention_ms"].source != OWN:
+        settings = replace(settings, retention_keeps_backlog=False, has_default_retention=False)
+    retention = {name: values[name].value for name in TOPIC_LIMITS if name in values}
+    return replace(settings, **retention)
 
 
 def policy_factor(catalog: TopicTables, subject: Subject | None) -> int:

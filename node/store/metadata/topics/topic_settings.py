@@ -6,6 +6,7 @@ the settings for ingest, for the partition state machines and for retention.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -13,7 +14,12 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.base.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
 from node.partition import commands
 from node.store.metadata.catalog import TopicCatalog
-from node.store.metadata.topics.kafka_configs import KafkaLimits, kafka_limits_of, uses_append_time
+from node.store.metadata.topics.kafka_configs import (
+    KafkaLimits,
+    kafka_configs_of,
+    kafka_limits_of,
+    uses_append_time,
+)
 from node.store.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.v1.definitions_pb2 import StoredKafkaConfigs, StoredRedisKey
 from quorumq.v1 import admin_pb2 as pb
@@ -67,6 +73,11 @@ _DEFAULTS: dict[str, int] = {
 }
 FIELDS = tuple(_RANGES)
 TIERING_FIELDS = ("local_retention_bytes", "local_retention_ms")
+KAFKA_RETENTION_MS = 7 * commands.DAY_MS
+KAFKA_RECORD_BYTES = 1_048_588
+# MQTT sessions and shared subscriptions of earlier releases store this limit, which nobody chose.
+_FORMER_MQTT_BYTES = 1 << 30
+MQTT_DEDUP_IDS_MAX = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +97,22 @@ class TopicSettings:
     local_retention_ms: int
     uses_append_time: bool = False
     kafka_limits: KafkaLimits | None = None
+    # `retention_keeps_backlog` is not set, but holds because nobody has chosen `retention_ms`.
+    has_default_retention: bool = False
+
+    @property
+    def is_set_to_keep_backlog(self) -> bool:
+        return self.retention_keeps_backlog and not self.has_default_retention
+
+
+def has_kafka_retention(config: pb.TopicConfig, kafka_configs: Container[str]) -> bool:
+    """Returns whether `retention_ms` is the default of a topic that a Kafka client has created.
+
+    Such a topic is recognized by Kafka's size limits, since it stores only the given configs.
+    """
+    if config.retention_ms != KAFKA_RETENTION_MS or "retention.ms" in kafka_configs:
+        return False
+    return config.batch_bytes_max == BYTES_LIMIT or config.record_bytes_max == KAFKA_RECORD_BYTES
 
 
 def asks_for_tiering(config: pb.TopicConfig | PolicySettings) -> bool:
@@ -134,6 +161,16 @@ def _tiering_violations(config: pb.TopicConfig) -> list[tuple[str, str]]:
     return problems
 
 
+def own_config(settings: bytes) -> pb.TopicConfig:
+    """Parses stored settings, without the size limit that MQTT's queues once had by default."""
+    config = pb.TopicConfig.FromString(settings)
+    has_mqtt_window = config.dedup_window_count == MQTT_DEDUP_IDS_MAX and not config.dedup_window_ms
+    is_mqtt = has_mqtt_window and config.retention_consumed
+    if is_mqtt and config.retention_bytes == _FORMER_MQTT_BYTES:
+        config.ClearField("retention_bytes")
+    return config
+
+
 def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
     """Returns a copy with all fields set, except the cluster-dependent `replication_factor`."""
     full = pb.TopicConfig()
@@ -160,7 +197,9 @@ def parse(settings: bytes, version: int) -> TopicSettings:
 
 @lru_cache(maxsize=64)
 def _parse_common(settings: bytes, version: int) -> TopicSettings:
-    config = with_defaults(pb.TopicConfig.FromString(settings))
+    config = with_defaults(own_config(settings))
+    is_kafka_default = has_kafka_retention(config, kafka_configs_of(settings))
+    has_default_retention = is_kafka_default and not config.HasField("retention_keeps_backlog")
     return TopicSettings(
         limits=BatchLimits(
             config.record_bytes_max,
@@ -180,7 +219,7 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
         retention_bytes=config.retention_bytes,
         retention_ms=config.retention_ms,
         retention_consumed=config.retention_consumed,
-        retention_keeps_backlog=config.retention_keeps_backlog,
+        retention_keeps_backlog=config.retention_keeps_backlog or has_default_retention,
         compaction=config.compaction,
         compaction_lag_ms=config.compaction_lag_ms,
         tombstone_retention_ms=config.tombstone_retention_ms,
@@ -188,6 +227,7 @@ def _parse_common(settings: bytes, version: int) -> TopicSettings:
         local_retention_ms=config.local_retention_ms,
         uses_append_time=uses_append_time(StoredKafkaConfigs.FromString(settings).kafka_configs),
         kafka_limits=kafka_limits_of(settings),
+        has_default_retention=has_default_retention,
     )
 
 
