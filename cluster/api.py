@@ -206,6 +206,7 @@ class Cluster:
         self.node_id = me.node_id
         self.platform = platform
         self._bootstrap = bootstrap
+        self.label = bootstrap.identity.label
         self._options = options
         self._controller_storage = controller_storage
         self._draining = False

@@ -33,6 +33,7 @@ from node.store.metadata.partition_router import PartitionOperation, PartitionRo
 from node.store.metadata.sweeps.model import WakeAll
 from node.store.replica.local import LocalReplica
 from node.store.storage.disk_watch import DiskRoom
+from node.v1.mirror_catalog_pb2 import StoredMirrorLabel
 from quorumq.channel import Q, R
 
 _TOPICS_PER_PAGE = 256
@@ -68,6 +69,19 @@ class MirrorContext:
     @property
     def catalog(self) -> TopicCatalog:
         return self.router.catalog
+
+    def is_inherited(self, row: StoredMirror) -> bool:
+        """Returns whether a mirror came with data that was copied from a cluster with another
+        label. It must leave its source alone, which that cluster may still be copying."""
+        return StoredMirrorLabel.FromString(row.config).cluster_label != self.cluster.label
+
+    def labelled(self, row: StoredMirror) -> StoredMirror:
+        """Returns the mirror as one that was started in this cluster."""
+        if not self.is_inherited(row):
+            return row
+        stored = StoredMirrorLabel.FromString(row.config)  # It keeps the other fields.
+        stored.cluster_label = self.cluster.label
+        return replace(row, config=stored.SerializeToString())
 
     def now_ms(self) -> int:
         return self.cluster.time.now_ms()

@@ -97,7 +97,8 @@ class MirrorCoordinator:
         # Another kind of broker counts as being copied until its driver says otherwise. For a
         # quorumq source, the status derives that from the stored position.
         run.whole.is_copying = row.phase in COPYING_PHASES and not row.peer_cluster_id
-        if row.phase is MirrorPhase.DELETING and run.config.source:
+        is_own = not self._context.is_inherited(row)
+        if row.phase is MirrorPhase.DELETING and run.config.source and is_own:
             with suppress(SourceError, RequestRefused):
                 await wait_at_most(_FORGET_TIMEOUT_S, self.driver_of(run.config).forget(run))
         async with TaskGroup(row.name) as tasks:
@@ -130,9 +131,13 @@ class MirrorCoordinator:
     async def _run_phase(self, run: MirrorRun) -> None:
         """Does the work of the mirror's phase, which may end with the change to the next phase."""
         row = run.row
-        if row.phase in COPYING_PHASES:
+        is_inherited = self._context.is_inherited(row)
+        if row.phase in COPYING_PHASES and is_inherited:
+            logger.warning("mirror %s is paused, because cluster_label has changed", row.name)
+            await self._context.change(row, phase=MirrorPhase.PAUSED, promotion=b"")
+        elif row.phase in COPYING_PHASES:
             await self._copy_until_drained(run)
-        elif row.phase is MirrorPhase.PAUSED and not row.peer_cluster_id:
+        elif row.phase is MirrorPhase.PAUSED and (is_inherited or not row.peer_cluster_id):
             run.whole.behind_since_ms = self._context.now_ms()  # Nothing asks the source.
         elif row.phase is MirrorPhase.PAUSED:
             await self.lift_hand_over(run)

@@ -27,6 +27,10 @@ _SHARED_TOPICS_MAX = 2_000
 _LOGINS_MAX = 100
 _KEPT_TOPICS_MAX = 10 * LISTED_MAX
 
+INHERITED = (
+    "paused, because it was started under another cluster_label; resume it only if the original"
+    " cluster no longer uses its source"
+)
 _HANDED_OVER = (
     "read-only like all that the standby has taken over; to fail back, create a mirror of the"
     " standby here, or delete this mirror to let both clusters accept writes"

@@ -120,6 +120,7 @@ class MirrorService:
             config=request.config.SerializeToString(deterministic=True),
             secrets=request.secrets.SerializeToString(deterministic=True),
         )
+        row = self._context.labelled(row)
         response = pb.CreateMirrorResponse()
         if request.dry_run or not self._is_repeated_creation(row):
             run = MirrorRun(self.tools, row)
@@ -185,6 +186,8 @@ class MirrorService:
         row = _require_following(await self._current(request.name, call))
         new = _altered(row, request)
         is_resumed = request.HasField("paused") and not request.paused
+        if is_resumed:
+            new = self._context.labelled(new)
         if request.replace_conflicts and row.peer_cluster_id:  # Its driver does the work.
             new = new.with_rescan(Conflicts.REPLACE)
         elif request.replace_conflicts:
@@ -242,6 +245,8 @@ class MirrorService:
     async def _begin_promotion(
         self, row: StoredMirror, request: pb.PromoteMirrorRequest, call: Call
     ) -> None:
+        if self._context.is_inherited(row) and not request.force:
+            raise _conflict(row, "was started under another cluster_label; resume it, or force it")
         if not request.allow_data_loss:
             refuse_doubtful_time(self._context, row)
             await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
@@ -297,6 +302,7 @@ def _definition(row: StoredMirror) -> tuple[pb.MirrorConfig, bytes]:
     config = pb.MirrorConfig.FromString(row.config)
     config.ClearField("allow_data_loss")
     config.ClearField("allow_plaintext")
+    config.DiscardUnknownFields()  # the label
     return config, row.secrets
 
 

@@ -49,6 +49,7 @@ async def describe(tools: MirrorTools, row: StoredMirror) -> pb.Mirror:
     status.state = _STATES[row.phase]
     status.created_at_ms = row.created_at_ms
     status.config.ParseFromString(row.config)
+    status.config.DiscardUnknownFields()  # The stored label is not part of the public message.
     status.peer_cluster_id = shown_peer(row)
     status.topics = row.topics
     status.set_aside_topics = row.set_aside_topics
@@ -56,6 +57,8 @@ async def describe(tools: MirrorTools, row: StoredMirror) -> pb.Mirror:
         status.notices.append(await notices.handed_over(catalog, row))
     if row.phase in FOLLOWING_PHASES:
         status.notices.extend(notices.unconfirmed_plaintext(row))
+        if tools.context.is_inherited(row):
+            status.notices.add(message=notices.INHERITED)
     status.notices.extend(notices.set_aside_topics(row))
     _add_notices_up_to_limit(status, notices.kept_topics(catalog, row))
     if row.phase is MirrorPhase.RUNNING:  # Any report is that of a cancelled promotion.
@@ -83,7 +86,7 @@ async def add_own_records(
     """Extends the problem of each conflicting topic with the records that exist only in this
     cluster. This asks the source, and adds nothing if the source does not answer in time."""
     row = run.row
-    if not _is_standby(row):
+    if not _is_standby(row) or run.context.is_inherited(row):
         return
     stored = run.context.catalog.row_problems(row.number, LISTED_MAX)
     topic_problems = [problem for problem in stored if problem.subject.startswith("topic ")]
@@ -137,7 +140,9 @@ async def _collect_progress(tools: MirrorTools, row: StoredMirror) -> ProgressRe
     if _is_standby(row):
         status = progress.mirror
         leaderless = set(tools.context.followed_groups(row.number)) - set(progress.group_ids)
-        if leaderless:
+        if tools.context.is_inherited(row):
+            status.is_copying = True  # Nothing asks the source what is missing.
+        elif leaderless:
             text = f"{len(leaderless)} partitions or shared groups are waiting for a leader"
             status.notices.add(message=text)
             status.is_copying = True

@@ -84,7 +84,8 @@ class Followers:
         latest = self._latest
         self._latest = {}
         for row in self._context.catalog.mirrors.values():
-            if row.peer_cluster_id and row.phase in FOLLOWING_PHASES:
+            is_following = row.phase in FOLLOWING_PHASES and not self._context.is_inherited(row)
+            if row.peer_cluster_id and is_following:
                 self._latest[row.number] = latest.get(row.number, {})
                 position = StandbyPosition.FromString(row.position)
                 is_final = position.final_revision == row.revision
