@@ -13,6 +13,7 @@ from tests.simulation.api.adapters import with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.letters import into
 from tests.simulation.harness import simulated
+from tests.simulation.mqtt.harness import with_mqtt
 from tests.simulation.observability.test_replica_metrics import metrics_of
 from tests.simulation.shared.harness import until_parked
 
@@ -63,6 +64,20 @@ async def test_larger_and_older_healthy_backlogs_do_not_hide_a_stuck_one(cluster
     await filled(cluster, "stuck", backlog=1)
     backlogs = await by_topic(cluster, "subscription_backlog_records")
     assert backlogs == {"stuck": 1, "crowd-0": 5, "crowd-1": 5, OTHERS: 10}
+
+
+@pytest.mark.longer
+@with_mqtt(nodes=1)
+async def test_an_abandoned_mqtt_session_counts_as_stuck(cluster):
+    for queue in await crowd(cluster, backlog=6):
+        await queue.get()
+    device = await cluster.resume("device")
+    await device.subscribe("t", 1)
+    await device.disconnect()
+    await (await cluster.connect("publisher")).publish("t", b"reading", 1)
+    await asyncio.sleep(1)
+    assert (await by_topic(cluster, "subscription_backlog_records"))["mqtt-session-device"] == 1
+    assert (await by_topic(cluster, "subscription_consumers"))["mqtt-session-device"] == 0
 
 
 @pytest.mark.longer
