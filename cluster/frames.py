@@ -32,7 +32,7 @@ from google_crc32c import extend as extend_crc32c
 from google_crc32c import value as crc32c
 
 from cluster.buffers import VIEW_BYTES_MIN, Buffer
-from cluster.interfaces import PeerError
+from cluster.interfaces import PeerAbsent, PeerError
 from cluster.peer_tls import PeerTls, PeerTlsError
 from cluster.tls_stream import TlsFailed, TlsStream, starts_like_tls
 from cluster.worker_address import Preamble
@@ -367,6 +367,7 @@ async def connect(
     UNREACHABLE."""
     loop = asyncio.get_running_loop()
     last_error = "no address"
+    refusals = 0
     for address in addresses:
         frames = Frames(on_damage=on_damage)
         protocol = tls.dial_peer(frames) if tls is not None and tls.dials_with_tls else frames
@@ -378,10 +379,13 @@ async def connect(
             last_error = f"{address}:{port} did not take the connection"
         except (OSError, OverflowError) as error:
             last_error = f"{address}:{port}: {error}"
+            refusals += isinstance(error, ConnectionRefusedError)
         else:
             if protocol is not frames:
                 await _finish_handshake(frames, f"{address}:{port}")
             return frames
+    if addresses and refusals == len(addresses):
+        raise PeerAbsent(last_error)
     raise PeerError("UNREACHABLE", last_error)
 
 

@@ -655,6 +655,13 @@ class PeerError(Exception):
         self.message = message
 
 
+class PeerAbsent(PeerError):
+    """The peer's host has refused the connection, which means that the peer is not running."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__("UNREACHABLE", message)
+
+
 class Transport(Protocol):
     """Carries messages between nodes. Sending never blocks: buffers are bounded and messages may be
     dropped. Messages between two nodes stay in order for the life of a stream."""

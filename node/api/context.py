@@ -50,6 +50,7 @@ class RequestContext:
     # Calls record their traffic and consumers here. All calls of a connection share one.
     client: ClientActivity = field(default_factory=ClientActivity)
     is_call: bool = False  # The request counts toward `calls_max`.
+    is_browser_session: bool = False  # The caller has presented a cookie, not its credentials.
     # Makes the call a dry run. It must pass these rights too, and then raises TrialPassed.
     trial: Authorizer | None = None
 

@@ -561,7 +561,7 @@ class Services:
             events=self._events,
             counters=self._counters,
         )
-        self._logins = LoginStore(cluster, authenticator.why_invalid)
+        self._logins = LoginStore(cluster, access.catalog, authenticator, self._tasks)
         self._router.watch_catalog(admission.catalog_changed)
         self._tasks.start(admission.review_tickets(), name="revocation")
         # Deny entries can be prepared while authentication is disabled.
@@ -569,7 +569,7 @@ class Services:
         self._router.watch_catalog(self._recorder.catalog_changed)
         self._tasks.start(self._recorder.run(), name="denied sources")
         if admission.is_enabled:
-            self._tasks.start(self._logins.review(), name="logins")
+            self._logins.start()
             self._tasks.start(admission.index_forwards(), name="deny entries")
             self._tasks.start(admission.maintain(), name="admission")
             limits = SharedLimits(cluster, admission.quotas, authenticator.failed_logins)

@@ -129,12 +129,10 @@ async def test_the_life_of_a_user(secured: LocalCluster, tmp_path: Path) -> None
     assert "alice" not in (await run(secured, "user list")).out
 
 
-@pytest.mark.longer
-async def test_a_terminal_is_asked_for_the_password(secured: LocalCluster) -> None:
-    async with connect(secured.servers) as root:
-        await root.security.create_user("bob", password="typed password")
+async def on_terminal(cluster: LocalCluster, line: str, answers: dict[str, str]) -> bytes:
+    """Types an answer at each hidden prompt, and returns the output of the command."""
     keyboard, terminal = pty.openpty()
-    command = "-m", "node", "--server", secured.servers, "whoami", "--user", "bob"
+    command = "-m", "node", "--server", cluster.servers, *shlex.split(line)
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command, stdin=terminal, stdout=PIPE, stderr=PIPE, start_new_session=True
     )
@@ -144,12 +142,29 @@ async def test_a_terminal_is_asked_for_the_password(secured: LocalCluster) -> No
         return termios.tcgetattr(terminal)[3] & termios.ECHO
 
     async with asyncio.timeout(WITHIN_S):
-        await process.stderr.readuntil(b"Password of bob:")
-        await until_none(echoes)  # Earlier input would be discarded.
-        os.write(keyboard, b"typed password\n")
-        out, _ = await process.communicate()
+        for prompt, answer in answers.items():
+            await process.stderr.readuntil(prompt.encode())
+            await until_none(echoes)  # Earlier input would be discarded.
+            os.write(keyboard, f"{answer}\n".encode())
+        out, err = await process.communicate()
     os.close(keyboard)
     os.close(terminal)
+    assert process.returncode == failures.OK, err
+    return out
+
+
+@pytest.mark.longer
+async def test_a_terminal_is_asked_for_the_password(secured: LocalCluster, tmp_path: Path) -> None:
+    async with connect(secured.servers) as root:
+        await root.security.create_user("bob", password="first password")
+        (token := tmp_path / "token").write_text((await root.security.create_token("bob")).secret)
+    (new := tmp_path / "new").write_text("second password")
+    change = f"user password bob --new-password-file {new}"
+    await on_terminal(secured, f"{change} --user bob", {"Password of bob:": "first password"})
+    new.write_text("third password")
+    with_token = f"{change} --token-file {token}"
+    await on_terminal(secured, with_token, {"Current password:": "second password"})
+    out = await on_terminal(secured, "whoami --user bob", {"Password of bob:": "third password"})
     assert out.split()[:2] == [b"principal", b"bob"]
 
 

@@ -187,13 +187,13 @@ async def test_secrets_stay_out_of_errors_and_logs(secured, root, user):
     assert [(one["operation"], one["principal"]) for one in failed[-1:]] == [("Login", user)]
 
 
-async def test_a_session_ends_with_its_node_and_another_node_takes_a_login(secured, user):
+async def test_a_session_outlives_its_node_and_a_sign_out_outlives_its_absence(secured, user):
     login = await log_in(secured.nodes[3], user=user, password=PASSWORD)
     await until_known(secured, login.cookie)
     await secured.stop_node(3)
     browser = HttpCaller(secured.nodes[1], login.cookie)
-    assert (await browser.post(WHO_AM_I)).refusal == ENDED
-    again = await browser.post("session", user=user, password=PASSWORD)
-    assert (await HttpCaller(secured.nodes[2], again.cookie).call(WHO_AM_I))["principal"] == user
+    assert (await browser.call(WHO_AM_I))["principal"] == user
+    assert (await browser.send("DELETE", "session")).status == 200
     await secured.restart(3)
-    assert (await browser.post(WHO_AM_I)).refusal == ENDED
+    described = await HttpCaller(secured.nodes[3], login.cookie).get("session")
+    assert described.body["session_ended"] == "the session has ended: it was signed out"

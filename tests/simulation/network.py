@@ -22,7 +22,14 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from cluster.identity import DUPLICATE_NODE, GREET_METHOD, Identity, decode_hello
-from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
+from cluster.interfaces import (
+    CatchUpChunk,
+    CatchUpRequest,
+    Envelope,
+    PeerAbsent,
+    PeerError,
+    Receiver,
+)
 from cluster.peer_server import closing
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.transport import QUEUE_BYTES_MAX
@@ -455,7 +462,7 @@ class SimTransport:
         target = self._network.listener(endpoint or self._endpoints.get(node_id, ""))
         if target is None:
             await asyncio.sleep(self._network.delay_s())
-            raise PeerError("UNREACHABLE", f"nobody listens for node {node_id}")
+            raise PeerAbsent(f"nobody listens for node {node_id}")
         return target
 
     async def _ask(self, target: SimTransport, node_id: int, method: str, request: bytes) -> bytes:

@@ -166,6 +166,7 @@ LIBRARIES = {
     "node.store.storage.wal_format": "google_crc32c",
     "node.store.tiering.segment": "cryptography",
     "node.base.encryption": "cryptography",
+    "node.api.auth.providers.sealed_passwords": "cryptography",
     "node.cli.backup.encryption": "cryptography",
     **dict.fromkeys(_each("node.base.filters", "sns_fields sns_operators sns_policy"), "orjson"),
     "node.base.records": "aiokafka cramjam zstandard",

@@ -409,13 +409,14 @@ func (x *CreateUserResponse) GetUser() *UserInfo {
 }
 
 type AlterUserRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Password      *string                `protobuf:"bytes,2,opt,name=password,proto3,oneof" json:"password,omitempty"`
-	Disabled      *bool                  `protobuf:"varint,3,opt,name=disabled,proto3,oneof" json:"disabled,omitempty"`
-	PasswordHash  string                 `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Password        *string                `protobuf:"bytes,2,opt,name=password,proto3,oneof" json:"password,omitempty"`
+	Disabled        *bool                  `protobuf:"varint,3,opt,name=disabled,proto3,oneof" json:"disabled,omitempty"`
+	PasswordHash    string                 `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
+	CurrentPassword string                 `protobuf:"bytes,5,opt,name=current_password,json=currentPassword,proto3" json:"current_password,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AlterUserRequest) Reset() {
@@ -472,6 +473,13 @@ func (x *AlterUserRequest) GetDisabled() bool {
 func (x *AlterUserRequest) GetPasswordHash() string {
 	if x != nil {
 		return x.PasswordHash
+	}
+	return ""
+}
+
+func (x *AlterUserRequest) GetCurrentPassword() string {
+	if x != nil {
+		return x.CurrentPassword
 	}
 	return ""
 }
@@ -1868,12 +1876,13 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\bpassword\x18\x02 \x01(\tB\x03\x80\x01\x01H\x00R\bpassword\x88\x01\x01B\v\n" +
 	"\t_password\">\n" +
 	"\x12CreateUserResponse\x12(\n" +
-	"\x04user\x18\x01 \x01(\v2\x14.quorumq.v1.UserInfoR\x04user\"\xb1\x01\n" +
+	"\x04user\x18\x01 \x01(\v2\x14.quorumq.v1.UserInfoR\x04user\"\xe1\x01\n" +
 	"\x10AlterUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12$\n" +
 	"\bpassword\x18\x02 \x01(\tB\x03\x80\x01\x01H\x00R\bpassword\x88\x01\x01\x12\x1f\n" +
 	"\bdisabled\x18\x03 \x01(\bH\x01R\bdisabled\x88\x01\x01\x12(\n" +
-	"\rpassword_hash\x18\x04 \x01(\tB\x03\x80\x01\x01R\fpasswordHashB\v\n" +
+	"\rpassword_hash\x18\x04 \x01(\tB\x03\x80\x01\x01R\fpasswordHash\x12.\n" +
+	"\x10current_password\x18\x05 \x01(\tB\x03\x80\x01\x01R\x0fcurrentPasswordB\v\n" +
 	"\t_passwordB\v\n" +
 	"\t_disabled\"=\n" +
 	"\x11AlterUserResponse\x12(\n" +

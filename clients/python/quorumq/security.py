@@ -65,14 +65,20 @@ class Security(ServiceCalls):
         password: str | None = None,
         disabled: bool | None = None,
         password_hash: str = "",
+        current_password: str = "",
     ) -> pb.UserInfo:
         """Changes a user's password, or disables or enables the user.
 
         An empty `password` removes the password. `password_hash` sets it from a RabbitMQ hash, such
-        as "sha256:BASE64". Users who logged in with a password may change their own.
+        as "sha256:BASE64". Users may change their own password if they logged in with it, or give
+        it as `current_password`.
         """
         request = pb.AlterUserRequest(
-            name=name, password=password, disabled=disabled, password_hash=password_hash
+            name=name,
+            password=password,
+            disabled=disabled,
+            password_hash=password_hash,
+            current_password=current_password,
         )
         return (await self._call(methods.ALTER_USER, request)).user
 

@@ -13,7 +13,7 @@ from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import AUTHENTICATED, DESCRIBE_CLUSTER, AccessRule
 from node.api.access.ticket import Ticket
 from node.api.auth.credentials import SignInCallback
-from node.api.auth.logins import LoginStore
+from node.api.auth.logins import LoginStore, SignOut
 from node.api.auth.permissions import ANONYMOUS, Action
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
@@ -81,7 +81,7 @@ class CallerApi:
     async def log_in(self, context: RequestContext, lifetime_s: float) -> str:
         """Verifies the context's credentials, and returns a secret that stands for them."""
         await self._audit_login(Empty(), context)
-        return self._logins.create(context.principal, lifetime_s)
+        return await self._logins.create(context.principal, lifetime_s)
 
     async def start_sign_in(self, redirect_uri: str) -> tuple[str, str]:
         """Returns the issuer's sign-in page, and the secret that `finish_sign_in` needs."""
@@ -94,14 +94,14 @@ class CallerApi:
         """Works like `log_in` for a browser that has returned from the issuer."""
         single_sign_on = self._single_sign_on()
         try:
-            provider = await single_sign_on.redeem(callback, context.client_host())
+            sign_in = await single_sign_on.redeem(callback, context.client_host())
             await self._logins.finish_sign_in(callback.secret)
         except RequestRefused as refused:
             self._admission.record_denial("Login", context, refused)
             raise
-        context.principal = provider.principal
+        context.principal = sign_in.principal
         await self._audit_login(Empty(), context)
-        return self._logins.create(context.principal, lifetime_s, provider)
+        return await self._logins.create(context.principal, lifetime_s, sign_in)
 
     def _single_sign_on(self) -> SingleSignOn:
         if self._admission.single_sign_on is None:
@@ -115,16 +115,17 @@ class CallerApi:
         except RequestRefused as refused:
             self._admission.record_denial(operation, context, refused)
             raise
+        context.is_browser_session = True
 
-    async def log_out(self, secret: str, context: RequestContext) -> str:
-        """Ends a login, and returns the URL for signing out at its identity provider, if any.
-        Raises RequestRefused if there is no such login."""
-        principal, sign_out_url = await self._logins.end(secret)
-        # A login outlasts its token while that awaits renewal.
-        context.principal = replace(principal, expires_at_ms=0)
-        with suppress(RequestRefused):  # The login has ended, even if its user is over a quota.
-            await self._audit_logout(Empty(), context)
-        return sign_out_url
+    async def log_out(self, secret: str, context: RequestContext) -> SignOut:
+        """Ends a login, if there is one."""
+        sign_out = await self._logins.end(secret)
+        if sign_out.principal is not None:
+            # A login outlasts its token while that awaits renewal.
+            context.principal = replace(sign_out.principal, expires_at_ms=0)
+            with suppress(RequestRefused):  # The login has ended, even if its user is over a quota.
+                await self._audit_logout(Empty(), context)
+        return sign_out
 
 
 async def _nothing(_request: object, _context: RequestContext) -> Empty:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from node.api.access.rules import (
     admin_or,
     denied,
 )
+from node.api.auth.credentials import Password
 from node.api.auth.messages import (
     ENTRIES_MAX,
     acl_entries,
@@ -25,11 +27,11 @@ from node.api.auth.messages import (
     quota_change,
     scram_iterations,
 )
-from node.api.auth.permissions import ALL_TOPICS, Action, AuthMethod, Permission
+from node.api.auth.permissions import ALL_TOPICS, ANONYMOUS, Action, AuthMethod, Permission
 from node.api.auth.scram import SHA_256, SHA_512, SaltedPassword
 from node.api.auth.service import SecurityAdmin
 from node.api.context import RequestContext
-from node.base.rpc.errors import ignoring
+from node.base.rpc.errors import RequestRefused, bad_request, ignoring
 from node.base.work.pace import paced
 from node.store.metadata.security.model import (
     CONSUMER_GROUP_PREFIX,
@@ -77,10 +79,10 @@ class SecurityApi:
         change = admission.change
         self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
         self.create_user = change("CreateUser", service.create_user, _create_user_rule)
-        self.alter_user = change("AlterUser", service.alter_user, _alter_user_rule)
+        self._alter_user = change("AlterUser", self._change_user, _alter_user_rule)
         # This is AlterUser, except that a new `password_hash` leaves the user's connections open.
         self.replace_hash = change(
-            "AlterUser", partial(service.alter_user, keeps_connections=True), ADMIN_CLUSTER
+            "AlterUser", partial(self._change_user, keeps_connections=True), ADMIN_CLUSTER
         )
         self.delete_user = change("DeleteUser", service.delete_user, ADMIN_CLUSTER)
         self.list_users = query("ListUsers", service.list_users, ADMIN_CLUSTER)
@@ -94,6 +96,48 @@ class SecurityApi:
         self.list_acls = query("ListAcls", service.list_acls, ALTER_CLUSTER)
         self.set_quota = change("SetQuota", service.set_quota, _MANAGE_QUOTAS)
         self.list_quotas = query("ListQuotas", service.list_quotas, _MANAGE_QUOTAS)
+
+    async def alter_user(
+        self, request: pb.AlterUserRequest, context: RequestContext
+    ) -> pb.AlterUserResponse:
+        if request.current_password and self._admission.is_enabled:
+            context = await self._log_in_again(request.current_password, context)
+        return await self._alter_user(request, context)
+
+    async def _log_in_again(self, password: str, context: RequestContext) -> RequestContext:
+        """Returns the context of the same user, authenticated by this password. The attempt is
+        limited and audited like any other login."""
+        with AS_REFUSALS, await self._admission.admit("AlterUser", context):
+            if not context.principal.user_number:
+                raise bad_request("current_password", "applies only if the caller is a user")
+        credentials = Password(context.principal.name, password)
+        proven = replace(
+            context, principal=ANONYMOUS, credentials=lambda: credentials, is_browser_session=False
+        )
+        try:
+            with AS_REFUSALS, await self._admission.admit("AlterUser", proven):
+                return proven
+        except RequestRefused as refused:
+            if refused.reason != "UNAUTHENTICATED":
+                raise
+            raise denied("the current password is wrong") from None  # The login is still valid.
+
+    async def _change_user(
+        self,
+        request: pb.AlterUserRequest,
+        context: RequestContext,
+        *,
+        keeps_connections: bool = False,
+    ) -> pb.AlterUserResponse:
+        """Whoever finds a console open does not know its user's password, and cannot replace it."""
+        caller = self._admission.catalog.users_by_number.get(context.principal.user_number)
+        is_own = caller is not None and caller.name == request.name and bool(caller.password_id)
+        return await self._service.alter_user(
+            request,
+            context,
+            keeps_connections=keeps_connections,
+            may_set_password=not (is_own and context.is_browser_session),
+        )
 
     async def held_permissions(
         self, permissions: Iterable[Permission], context: RequestContext

@@ -144,7 +144,7 @@ class Authenticator:
         self._upgrading: set[str] = set()  # the users whose imported hashes are being replaced
         self._refresh = _SharedRefresh(access).run
         self._signing_keys = SigningKeys()
-        self._external = self._external_accounts(options, cluster, tasks, counters)
+        self.external = self._external_accounts(options, cluster, tasks, counters)
         self._oidc: OidcVerifier | None = None
         self.single_sign_on: SingleSignOn | None = None
         if options.oidc is not None:
@@ -179,7 +179,7 @@ class Authenticator:
 
     def warnings(self) -> list[str]:
         """Returns the problems of the LDAP, HTTP and OIDC providers."""
-        texts = [] if self._external is None else self._external.warnings()
+        texts = [] if self.external is None else self.external.warnings()
         if self.single_sign_on is not None:
             texts += self.single_sign_on.client.calls.warnings()
         return texts
@@ -216,8 +216,10 @@ class Authenticator:
     async def _catch_up_after_start(self, presented: Credentials | ClientCertificate) -> None:
         """Keeps a restart from undoing a revocation. The root token is not in the catalog."""
         known = self._known(presented)
-        if known is not None and known.method is AuthMethod.ROOT_TOKEN:
-            return
+        if known is None or known.method is not AuthMethod.ROOT_TOKEN:
+            await self._catch_up()
+
+    async def _catch_up(self) -> None:
         if not await self._refresh():
             text = "this node has not reached the controller since it started"
             raise RequestRefused("NO_LEADER", f"{text}, so it may have missed a revocation")
@@ -233,8 +235,8 @@ class Authenticator:
         if self._cache.last_passwords.get(key) != fingerprint:
             self._cache.last_passwords.pop(key, None)
             return None
-        if self._external is not None and credentials.user not in self._catalog.users:
-            known = self._external.known(credentials)
+        if self.external is not None and credentials.user not in self._catalog.users:
+            known = self.external.known(credentials)
         else:
             known = self._cache.verified.get(fingerprint)
         return None if known is None or self.why_invalid(known) else known
@@ -243,8 +245,8 @@ class Authenticator:
         self._failed_passwords.check(origin.host, credentials.user)
         is_fresh = await self._refresh()
         with unless_outdated(is_fresh):
-            if self._external is not None and credentials.user not in self._catalog.users:
-                principal = await self._external.log_in(credentials, origin.host, is_fresh=is_fresh)
+            if self.external is not None and credentials.user not in self._catalog.users:
+                principal = await self.external.log_in(credentials, origin.host, is_fresh=is_fresh)
             else:
                 async with self._hashing:
                     principal = await self._attempt_password(credentials, origin.host)
@@ -311,6 +313,25 @@ class Authenticator:
         # Clients never see the real cluster id, and it is the same on all nodes.
         return stored or scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
 
+    async def why_ended(self, principal: Principal) -> str:
+        """Works like `why_invalid` for a principal that another node may have accepted. Raises
+        RequestRefused with a retriable reason if this node may just be behind."""
+        is_root = principal.method is AuthMethod.ROOT_TOKEN
+        if not is_root and not self._access.controller.has_refreshed:
+            await self._catch_up()
+        is_asked = self.external is not None and self.external.has_provider(principal.method)
+        if principal.method in PROVIDER_METHODS and not is_asked:
+            return "this node does not ask the account's provider"
+        why = self.why_invalid(principal)
+        if not why or self.remaining_ms(principal) <= 0:
+            return why
+        if principal.method is AuthMethod.OIDC and self._oidc is not None:
+            await self._oidc.look_for_key(principal.proof)
+        elif principal.user_number and not await self._refresh():
+            with unless_outdated(is_fresh=False):
+                raise _rejected(why)
+        return self.why_invalid(principal)
+
     def why_invalid(self, principal: Principal) -> str:
         """Returns why remembered credentials no longer admit a caller, or an empty string."""
         why = self.why_revoked(principal)
@@ -324,7 +345,7 @@ class Authenticator:
         if self.remaining_ms(principal) <= 0:
             method = principal.method
             return f"the {'JWT' if method is AuthMethod.OIDC else method} has expired"
-        if self._external is not None and self._external.has_changed(principal):
+        if self.external is not None and self.external.has_changed(principal):
             return GROUPS_CHANGED
         return self.why_withdrawn(principal)
 
@@ -345,7 +366,7 @@ class Authenticator:
             has_key = self._oidc is not None and self._oidc.has_key(principal.proof)
             return "" if has_key else "the issuer has withdrawn the JWT's signing key"
         if method in PROVIDER_METHODS:
-            return "" if self._external is None else self._external.why_withdrawn(principal)
+            return "" if self.external is None else self.external.why_withdrawn(principal)
         user = self._catalog.users_by_number.get(principal.user_number)
         if user is None:
             return f"user {principal.name} was deleted"

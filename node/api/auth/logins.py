@@ -1,177 +1,239 @@
-"""Keeps the logins of browsers, which present a random secret instead of their credentials.
-
-A login exists only in the memory of the node that created it. The secret names that node, and the
-other nodes ask it at every request. A login therefore works behind a load balancer and ends
-everywhere at once, and nothing on disk or in a backup allows one to be forged.
-"""
+"""Creates, finds and ends the logins of browsers, which present a random secret instead of their
+credentials. Every node holds every login; see login_copies.py."""
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import re
 import secrets
-from collections import defaultdict
-from collections.abc import Callable
-from dataclasses import asdict
+from contextlib import suppress
+from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import quote
 
-from cluster.api import Cluster, PeerError, peer_method
-from node.api.auth.permissions import AuthMethod, Principal
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup
+from node.api.auth.login_copies import (
+    LoginCopies,
+    Reach,
+    ended,
+    principal_in,
+    principal_message,
+    reaches_half,
+)
+from node.api.auth.login_renewals import RETRY_MS, LoginRenewals
+from node.api.auth.older_logins import OlderNodes
+from node.api.auth.permissions import PROVIDER_METHODS, AuthMethod, Principal
 from node.base.background.timing import every
 from node.base.rpc.errors import RequestRefused
+from node.base.work.pace import paced
+from node.store.metadata.catalog import TopicCatalog
 from node.v1 import logins_pb2 as pb
 
 if TYPE_CHECKING:
-    from node.api.auth.single_sign_on import ProviderSession
+    from node.api.auth.authenticator import Authenticator
+    from node.api.auth.single_sign_on import SignIn
 
 LOGINS_MAX = 10_000
 PRINCIPAL_LOGINS_MAX = 100
 _REVIEW_EVERY_S = 1.0
-_ASK_TIMEOUT_S = 3.0
-_RENEWAL_POLL_S = 0.05
-# Each concurrent call to a peer takes a connection, and anyone can present a secret.
-_ASKS_PER_NODE_MAX = 4
+_REVIEWS_PER_SWEEP = 60
 _SECRET = re.compile(r"([0-9]{1,10})\.[A-Za-z0-9_-]{43}")
-_LOGIN = peer_method("auth.login", pb.LoginRequest, pb.LoginResponse)
+# Each node has its own settings for these, so another node's verdict ends no login.
+_METHODS_OF_ONE_NODE = (AuthMethod.ROOT_TOKEN, AuthMethod.OIDC, *PROVIDER_METHODS)
+_SIGNED_OUT = "it was signed out"
+_EXPIRED = "it has reached its time limit"
+_DISPLACED = "too many newer sessions were opened"
+_UNKNOWN = "no node knows it; it has expired, or the nodes that held it have restarted"
 
 
-class RenewalFailed(RequestRefused):
-    """A login cannot be used until its identity provider answers again."""
-
-
-class _Login(NamedTuple):
-    principal: Principal
-    ends_at: float  # in the event loop's time
-    provider: ProviderSession | None  # After a single sign-on, this has the newest principal.
+class SignOut(NamedTuple):
+    principal: Principal | None  # whose login has ended, unless it had ended before
+    url: str  # where the browser signs out at the identity provider, if there is one
+    unreached: list[int]  # the nodes that may still accept the login
 
 
 class LoginStore:
-    """Creates, finds and ends logins. `why_invalid` is that of the authenticator."""
+    """Its methods raise RequestRefused: UNAUTHENTICATED if a login has ended, and a retriable
+    reason if that is not known now."""
 
-    def __init__(self, cluster: Cluster, why_invalid: Callable[[Principal], str]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        catalog: TopicCatalog,
+        authenticator: Authenticator,
+        tasks: TaskGroup,
+    ) -> None:
         self._cluster = cluster
-        self._why_invalid = why_invalid
-        self._logins: dict[bytes, _Login] = {}  # by digest, oldest first
-        self._finished_sign_ins: dict[bytes, None] = {}  # likewise
-        self._asks = defaultdict[int, asyncio.Semaphore](
-            lambda: asyncio.Semaphore(_ASKS_PER_NODE_MAX)
-        )
-        cluster.calls.serve(_LOGIN, self._answer)
+        self._authenticator = authenticator
+        self._tasks = tasks
+        self._wall_ms = cluster.time.now_ms
+        self._copies = LoginCopies(cluster, tasks)
+        self._renewals = LoginRenewals(self._copies, authenticator, tasks, self._wall_ms)
+        self._older_nodes = OlderNodes(cluster, catalog, self)
 
-    def create(
-        self, principal: Principal, lifetime_s: float, provider: ProviderSession | None = None
-    ) -> str:
-        """Returns the secret of a new login. At a limit, the oldest login ends."""
-        own = [key for key, login in self._logins.items() if login.principal.name == principal.name]
-        if len(own) >= PRINCIPAL_LOGINS_MAX:
-            del self._logins[own[0]]
-        elif len(self._logins) >= LOGINS_MAX:
-            del self._logins[next(iter(self._logins))]
-        secret = self.new_secret()
-        ends_at = asyncio.get_running_loop().time() + lifetime_s
-        self._logins[_digest(secret)] = _Login(principal, ends_at, provider)
-        return secret
+    def start(self) -> None:
+        self._older_nodes.start()
+        self._tasks.start(self._copies.run(), name="copies of logins")
+        self._tasks.start(self._review(), name="logins")
 
     def new_secret(self) -> str:
         return f"{self._cluster.node_id}.{secrets.token_urlsafe(32)}"
 
+    async def create(
+        self, principal: Principal, lifetime_s: float, sign_in: SignIn | None = None
+    ) -> str:
+        """Returns the secret of a new login. At a limit, the oldest login ends."""
+        secret = self.new_secret()
+        login = pb.Login(
+            digest=_digest(secret),
+            ends_at_ms=self._wall_ms() + round(lifetime_s * 1000),
+            node_id=self._cluster.node_id,
+            principal=principal_message(principal),
+        )
+        if sign_in is not None:
+            self._renewals.add_sign_in(login, sign_in)
+        elif principal.method in PROVIDER_METHODS:
+            self._renewals.add_account(login, secret)
+        self._make_room(principal.name)
+        await self._copies.publish(login)
+        return secret
+
     async def finish_sign_in(self, secret: str) -> None:
-        """Raises RequestRefused UNAUTHENTICATED if this single sign-on was finished before, at any
-        node. The issuer must refuse a used code too, but a replay should not depend on that."""
-        answer = await self._ask(secret, pb.LoginRequest(finish_sign_in=True))
-        if not answer.is_first_finish:
+        """Refuses a single sign-on that was finished before, at any node. The issuer must refuse a
+        used code too, but a replay should not depend on that."""
+        digest = _digest(secret)
+        if not self.note_finished(digest):
             raise RequestRefused("UNAUTHENTICATED", "this sign-in is no longer open; start again")
+        await self._copies.publish(self._finished(digest))
+
+    def note_finished(self, digest: bytes) -> bool:
+        """Remembers a sign-in as a login that has ended, and returns whether it was new."""
+        is_new = self._copies.get(digest) is None
+        if is_new:
+            self._copies.keep(self._finished(digest))
+        return is_new
+
+    def _finished(self, digest: bytes) -> pb.Login:
+        return pb.Login(digest=digest, ends_at_ms=self._wall_ms(), end_reason=_UNKNOWN)
 
     async def find(self, secret: str) -> Principal:
-        """Raises RequestRefused UNAUTHENTICATED unless the login is valid, or RenewalFailed."""
-        found = await self._ask(secret, pb.LoginRequest())
-        # The waiting happens here, so that it takes none of the few calls to the login's node.
-        while found.renewal == pb.RENEWAL_RUNNING:
-            await asyncio.sleep(_RENEWAL_POLL_S)
-            found = await self._ask(secret, pb.LoginRequest())
-        if found.renewal == pb.RENEWAL_FAILED:
-            text = "the session's token has expired, and the identity provider does not renew it"
-            raise RenewalFailed("THROTTLED", text, retry_after_ms=5_000)
-        return principal_in(found)
+        digest = _digest(secret)
+        if self._copies.get(digest) is None and (node_id := _node_of(secret)) is not None:
+            answer = await self._older_nodes.ask(node_id, pb.LoginRequest(digest=digest))
+            if answer is not None and answer.name:
+                return principal_in(answer)
+            if silent := await self._seek(digest, node_id):
+                text = f"node {silent[0]}, which may hold the session, does not answer"
+                raise RequestRefused("NO_LEADER", text)
+            if answer and answer.renewal == pb.RENEWAL_FAILED and not self._copies.get(digest):
+                raise _not_renewed()
+        return await self.find_by_digest(digest, secret)
 
-    async def end(self, secret: str) -> tuple[Principal, str]:
-        """Returns whose login it was, and the URL for signing out at its provider, if any. Raises
-        RequestRefused UNAUTHENTICATED if there is none, or its node does not answer."""
-        ended = await self._ask(secret, pb.LoginRequest(end=True))
-        return principal_in(ended), ended.sign_out_url
+    async def end(self, secret: str) -> SignOut:
+        """Ends a login on all nodes that answer. It can be repeated until all have."""
+        digest = _digest(secret)
+        if self._copies.get(digest) is None and (node_id := _node_of(secret)) is not None:
+            silent = await self._seek(digest, node_id)
+            if self._copies.get(digest) is None:
+                request = pb.LoginRequest(digest=digest, end=True)
+                answer = await self._older_nodes.ask(node_id, request)
+                if answer is None or not answer.name:
+                    return SignOut(None, "", [node_id] if answer is None else silent)
+                return SignOut(principal_in(answer), answer.sign_out_url, [])
+        return await self.end_by_digest(digest)
 
-    async def review(self) -> None:
-        """Removes invalid logins, so that enabling a user again does not revive them."""
+    async def _seek(self, digest: bytes, node_id: int) -> list[int]:
+        """Fetches a login that this node has missed. If it finds none, it returns the nodes whose
+        silence leaves that in doubt: the one that accepted the login, or all others."""
+        reaches = await self._copies.catch_up(until=lambda: self._copies.get(digest))
+        silent = [peer for peer, reach in reaches.items() if reach is Reach.SILENT]
+        is_in_doubt = node_id in silent or Reach.ANSWERED not in reaches.values()
+        return silent if is_in_doubt and self._copies.get(digest) is None else []
+
+    async def find_by_digest(self, digest: bytes, secret: str = "") -> Principal:
+        await self._renewals.renew_if_due(self._open(digest), secret)
+        login = self._open(digest)
+        principal = principal_in(login.principal)
+        why = await self._authenticator.why_ended(principal)
+        if not why:
+            return principal
+        if login.issuer.refresh_token:
+            raise _not_renewed()
+        if self._may_end(login):
+            await self._copies.publish(ended(login, why))
+        raise _has_ended(why)
+
+    def _open(self, digest: bytes) -> pb.Login:
+        login = self._copies.get(digest)
+        if login is None:
+            raise _has_ended(_UNKNOWN)
+        if login.end_reason or login.ends_at_ms <= self._wall_ms():
+            raise _has_ended(login.end_reason or _EXPIRED)
+        return login
+
+    def _may_end(self, login: pb.Login) -> bool:
+        is_own = login.node_id == self._cluster.node_id
+        return is_own or login.principal.method not in _METHODS_OF_ONE_NODE
+
+    async def end_by_digest(self, digest: bytes) -> SignOut:
+        login = self._copies.get(digest)
+        if login is None:
+            return SignOut(None, "", [])
+        record = ended(login, login.end_reason or _SIGNED_OUT)
+        record.sign_out_url = url = login.sign_out_url  # The browser may miss the first answer.
+        if url and login.issuer.id_token:
+            url += f"&id_token_hint={quote(login.issuer.id_token)}"
+        reaches = await self._copies.publish(record)
+        # If most nodes seem to have stopped, a firewall may have cut this one off instead.
+        harmless = (Reach.ANSWERED, Reach.STOPPED) if reaches_half(reaches) else (Reach.ANSWERED,)
+        unreached = [peer for peer, reach in reaches.items() if reach not in harmless]
+        return SignOut(None if login.end_reason else principal_in(login.principal), url, unreached)
+
+    def _make_room(self, name: str) -> None:
+        logins = list(self._copies.open.values())
+        own = [login for login in logins if login.principal.name == name]
+        if len(own) >= PRINCIPAL_LOGINS_MAX or len(logins) >= LOGINS_MAX:
+            candidates = own if len(own) >= PRINCIPAL_LOGINS_MAX else logins
+            oldest = min(candidates, key=lambda login: login.ends_at_ms)
+            self._copies.keep(ended(oldest, _DISPLACED))
+
+    async def _review(self) -> None:
+        """Ends invalid logins, so that enabling a user again does not revive them."""
+        reviews = count(1)
         async for _ in every(_REVIEW_EVERY_S):
-            self._logins = {key: one for key, one in self._logins.items() if self._is_valid(one)}
+            doubtful = []
+            async for login in paced(list(self._copies.open.values())):
+                if login.ends_at_ms <= self._wall_ms():
+                    self._copies.keep(ended(login, _EXPIRED))
+                elif self._seems_invalid(login):
+                    doubtful.append(login)
+            with suppress(RequestRefused):  # The next review tries again.
+                for login in doubtful:
+                    if why := await self._authenticator.why_ended(principal_in(login.principal)):
+                        self._copies.keep(ended(login, why))
+            if next(reviews) % _REVIEWS_PER_SWEEP == 0:
+                self._copies.forget_obsolete()
 
-    def _is_valid(self, login: _Login) -> bool:
-        if login.ends_at <= asyncio.get_running_loop().time():
+    def _seems_invalid(self, login: pb.Login) -> bool:
+        if login.issuer.refresh_token or not self._may_end(login):
             return False
-        if (provider := login.provider) is not None:
-            return not provider.has_ended(not self._why_invalid(provider.principal))
-        return not self._why_invalid(login.principal)
-
-    async def _ask(self, secret: str, request: pb.LoginRequest) -> pb.LoginResponse:
-        match = _SECRET.fullmatch(secret)
-        if match is None:
-            return pb.LoginResponse()
-        node_id = int(match[1])
-        request.digest = _digest(secret)
-        if node_id == self._cluster.node_id:
-            return await self._answer(request)
-        if node_id not in self._cluster.peers:
-            return pb.LoginResponse()
-        try:
-            async with asyncio.timeout(_ASK_TIMEOUT_S), self._asks[node_id]:
-                calls = self._cluster.calls
-                return await calls.ask(node_id, _LOGIN, request, timeout_s=_ASK_TIMEOUT_S)
-        except (PeerError, TimeoutError):
-            text = f"node {node_id}, which holds the session, does not answer; log in again"
-            raise RequestRefused("UNAUTHENTICATED", text) from None
-
-    async def _answer(self, request: pb.LoginRequest) -> pb.LoginResponse:
-        if request.finish_sign_in:
-            return pb.LoginResponse(is_first_finish=self._note_finished(request.digest))
-        login = self._logins.get(request.digest)
-        if login is None or not self._is_valid(login):
-            self._logins.pop(request.digest, None)
-            return pb.LoginResponse()
-        if request.end:
-            del self._logins[request.digest]
-        provider = login.provider
-        if provider is None:
-            return pb.LoginResponse(**asdict(login.principal))
-        response = pb.LoginResponse(**asdict(provider.principal))
-        if request.end:
-            response.sign_out_url = provider.sign_out_url
-        else:
-            response.renewal = provider.renew_if_due(not self._why_invalid(provider.principal))
-        return response
-
-    def _note_finished(self, digest: bytes) -> bool:
-        if digest in self._finished_sign_ins:
-            return False
-        if len(self._finished_sign_ins) >= LOGINS_MAX:
-            del self._finished_sign_ins[next(iter(self._finished_sign_ins))]
-        self._finished_sign_ins[digest] = None
-        return True
+        return bool(self._authenticator.why_invalid(principal_in(login.principal)))
 
 
-def principal_in(found: pb.LoginResponse) -> Principal:
-    if not found.name:
-        raise RequestRefused("UNAUTHENTICATED", "the session has ended; log in again")
-    return Principal(
-        found.name,
-        AuthMethod(found.method),
-        tuple(found.groups),
-        found.expires_at_ms,
-        found.user_number,
-        found.proof,
-        display_name=found.display_name,
-    )
+def _node_of(secret: str) -> int | None:
+    match = _SECRET.fullmatch(secret)
+    return int(match[1]) if match else None
 
 
 def _digest(secret: str) -> bytes:
-    return hashlib.sha256(secret.encode()).digest()
+    return hashlib.sha256(secret.encode(errors="replace")).digest()
+
+
+def _has_ended(why: str) -> RequestRefused:
+    return RequestRefused("UNAUTHENTICATED", f"the session has ended: {why}")
+
+
+def _not_renewed() -> RequestRefused:
+    text = "the session's token has expired, and the identity provider does not renew it"
+    return RequestRefused("THROTTLED", text, retry_after_ms=RETRY_MS)

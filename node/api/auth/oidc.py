@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn
 
 import jwt
@@ -64,6 +64,11 @@ class OidcVerifier:
     def current_key(self, preferred_id: str) -> str:
         """Returns the id of a key that the issuer has not withdrawn, if it has any."""
         return preferred_id if preferred_id in self._keys else next(iter(self._keys), "")
+
+    async def look_for_key(self, key_id: str) -> None:
+        """Fetches the keys if one is unknown. Raises RequestRefused THROTTLED if that fails."""
+        with suppress(jwt.InvalidKeyError):
+            await self._key_id(key_id)
 
     async def refresh_keys(self) -> NoReturn:
         """Fetches the keys periodically, so that a withdrawn key stops being accepted."""

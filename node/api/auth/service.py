@@ -59,7 +59,12 @@ class SecurityAdmin:
         return pb.CreateUserResponse(user=messages.user_info(self._user(request.name)))
 
     async def alter_user(
-        self, request: pb.AlterUserRequest, call: Call, *, keeps_connections: bool = False
+        self,
+        request: pb.AlterUserRequest,
+        call: Call,
+        *,
+        keeps_connections: bool = False,
+        may_set_password: bool = True,
     ) -> pb.AlterUserResponse:
         messages.check_user_name(request.name)
         sha256 = ""
@@ -85,6 +90,10 @@ class SecurityAdmin:
             imported_hash=imported_hash,
             import_id=import_id,
         )
+        if command.sets_password and not may_set_password:
+            raise RequestRefused(
+                "PERMISSION_DENIED", "changing your password needs the current one"
+            )
         await self._change_catalog(command, Deadline.of(call))
         return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
 

@@ -4,35 +4,36 @@
    secret, which only the browser's tab keeps. A node therefore stores nothing for an anonymous
    caller, and any node can finish the sign-in.
 2. The issuer sends the browser back to the console's page, which posts the code and the secret.
-3. `SingleSignOn.redeem` exchanges the code for tokens, and returns a `ProviderSession`.
+3. `SingleSignOn.redeem` exchanges the code for tokens, and returns a `SignIn`.
 
-The result is an ordinary login of logins.py. The refresh token never leaves that login's node.
+The result is an ordinary login of logins.py. login_renewals.py decides when it is renewed.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from urllib.parse import quote
+from typing import NamedTuple
 
-from cluster.tasks import TaskGroup, TaskGroupClosing
+from cluster.tasks import TaskGroup
 from node.api.auth.credentials import SignInCallback
 from node.api.auth.failed_logins import FailedLogins
 from node.api.auth.oidc import Claims, OidcVerifier, without_nulls
-from node.api.auth.oidc_client import RETRY_S, OidcClient, Tokens
+from node.api.auth.oidc_client import OidcClient, Tokens
 from node.api.auth.options import OidcOptions
 from node.api.auth.permissions import Principal
 from node.base.counters import NodeCounters
 from node.base.rpc.errors import RequestRefused
-from node.v1 import logins_pb2 as pb
 
-RENEW_AFTER_S_MAX = 60.0  # Only a renewal shows that an account was disabled or left a group.
-_RENEW_AFTER_S_MIN = 1.0
-_PATIENCE_S = 2.0  # A request waits this long for a renewal before it uses a token that is valid.
+
+class SignIn(NamedTuple):
+    principal: Principal
+    subject: str  # of the ID token
+    tokens: Tokens
+    sign_out_url: str  # It is empty if the issuer has none, and lacks the ID token.
 
 
 @dataclass(eq=False, repr=False)
@@ -62,7 +63,7 @@ class SingleSignOn:
         }
         return await self.client.authorization_url(parameters)
 
-    async def redeem(self, callback: SignInCallback, host: str) -> ProviderSession:
+    async def redeem(self, callback: SignInCallback, host: str) -> SignIn:
         secret = callback.secret
         with self.failures.unguessable_attempt(host):
             if not hmac.compare_digest(callback.state.encode(), _derived(secret, "state").encode()):
@@ -77,11 +78,9 @@ class SingleSignOn:
             groups = self._groups_in(access, identity) or ()
         name = identity.display_name or principal.display_name
         principal = replace(principal, groups=groups, display_name=name)
-        sign_out_url = self.client.end_session_url(callback.redirect_uri)
-        if sign_out_url:
-            sign_out_url += f"&id_token_hint={quote(tokens.id_token)}"
         subject = str(identity.values.get("sub", ""))
-        return ProviderSession(self, principal, subject, tokens.refresh_token, sign_out_url)
+        sign_out_url = self.client.end_session_url(callback.redirect_uri)
+        return SignIn(principal, subject, tokens, sign_out_url)
 
     async def renewed(self, previous: Principal, subject: str, tokens: Tokens) -> Principal:
         """Returns the principal after a renewal. `subject` is that of the sign-in's ID token.
@@ -139,67 +138,6 @@ class SingleSignOn:
         if user_info.get("sub") != subject:
             raise _rejected("the identity provider describes another account")
         return self.verifier.groups_in(without_nulls(user_info))
-
-
-class ProviderSession:
-    """Follows a person's session at the issuer, for one login.
-
-    Only requests cause renewals. A closed console therefore costs nothing, and does not keep the
-    issuer's session from reaching its idle limit.
-    """
-
-    def __init__(
-        self,
-        sign_on: SingleSignOn,
-        principal: Principal,
-        subject: str,
-        refresh_token: str,
-        sign_out_url: str,
-    ) -> None:
-        self.principal = principal
-        self.sign_out_url = sign_out_url
-        self._sign_on = sign_on
-        self._subject = subject
-        self._refresh_token = refresh_token
-        self._is_refused = False
-        self._renewing_since: float | None = None
-        self._renew_at = self._next_renewal()
-
-    def has_ended(self, is_token_valid: bool) -> bool:
-        return self._is_refused or not (is_token_valid or self._refresh_token)
-
-    def renew_if_due(self, is_token_valid: bool) -> pb.Renewal:
-        """Starts a renewal in the background, and returns what a request has to do about it."""
-        now = asyncio.get_running_loop().time()
-        if self._refresh_token and self._renewing_since is None and now >= self._renew_at:
-            # The task outlives the request, because the old refresh token may be valid only once.
-            try:
-                self._sign_on.tasks.start(self._renew(), name="OIDC renewal")
-            except TaskGroupClosing:
-                return pb.RENEWAL_FAILED
-            self._renewing_since = now
-        if self._renewing_since is None:
-            return pb.RENEWAL_UNSPECIFIED if is_token_valid else pb.RENEWAL_FAILED
-        if is_token_valid and now > self._renewing_since + _PATIENCE_S:
-            return pb.RENEWAL_UNSPECIFIED
-        return pb.RENEWAL_RUNNING
-
-    async def _renew(self) -> None:
-        try:
-            tokens = await self._sign_on.client.refresh(self._refresh_token)
-            self._refresh_token = tokens.refresh_token or self._refresh_token
-            self.principal = await self._sign_on.renewed(self.principal, self._subject, tokens)
-            self._renew_at = self._next_renewal()
-        except RequestRefused as refused:
-            self._is_refused = refused.reason == "UNAUTHENTICATED"
-            self._renew_at = asyncio.get_running_loop().time() + RETRY_S
-        finally:
-            self._renewing_since = None
-
-    def _next_renewal(self) -> float:
-        remaining_s = (self.principal.expires_at_ms - self._sign_on.wall_ms()) / 1000
-        after_s = min(max(remaining_s / 2, _RENEW_AFTER_S_MIN), RENEW_AFTER_S_MAX)
-        return asyncio.get_running_loop().time() + after_s
 
 
 def _derived(secret: str, purpose: str) -> str:

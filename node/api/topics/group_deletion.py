@@ -12,7 +12,7 @@ from dataclasses import asdict
 
 from cluster.api import PeerError
 from node.api.auth.credentials import Origin
-from node.api.auth.logins import principal_in
+from node.api.auth.login_copies import principal_in
 from node.api.auth.permissions import ANONYMOUS
 from node.api.context import RequestContext
 from node.base.background.timing import RETRY_S

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +13,9 @@ from node.cli.completion import complete_user
 from node.cli.framework import option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import as_dict, shown_time
-from node.cli.framework.secret_input import new_password
+from node.cli.framework.secret_input import ask_secret, new_password
 from node.cli.framework.session import change, confirm, current_output, run, yes_option
+from quorumq import Client
 from quorumq.v1 import security_pb2 as pb
 
 _COLUMNS = (
@@ -67,11 +70,22 @@ def list_users() -> None:
 def change_password(name: str, file: str | None, remove: bool) -> None:
     """Change a password, which ends the streams that were opened with the old one.
 
-    The new password comes from a prompt, standard input or --new-password-file.
+    The new password comes from a prompt, standard input or --new-password-file. To change your
+    own, log in with the current one. With a token or a certificate, a terminal prompts for it
+    unless you are an administrator.
     """
     if remove and file is not None:
         raise click.UsageError("give either --remove or --new-password-file")
-    _alter(name, password="" if remove else new_password(file))
+    current = ""
+    if not remove and sys.stdin.isatty() and run(partial(_needs_current_password, name)):
+        current = ask_secret("current password")
+    _alter(name, password="" if remove else new_password(file), current_password=current)
+
+
+async def _needs_current_password(name: str, client: Client) -> bool:
+    caller = await client.security.whoami()
+    is_administrator = any(one.cluster and one.action == pb.ACL_ACTION_ADMIN for one in caller.acls)
+    return caller.principal == name and caller.method != "password" and not is_administrator
 
 
 @command.command("try-login")

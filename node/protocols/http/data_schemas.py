@@ -170,5 +170,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         display_name=TEXT,
         single_sign_on={"type": "string", "enum": ["offered", "only"]},
         sign_out_url=TEXT,
+        session_ended=TEXT,
+        session_unavailable=TEXT,
     ),
 }

@@ -15,15 +15,17 @@ from node.api.auth.credentials import (
     Password,
     SignInCallback,
 )
-from node.api.auth.logins import RenewalFailed
+from node.api.auth.logins import SignOut
 from node.api.auth.options import AuthMode
 from node.api.auth.permissions import ANONYMOUS
 from node.api.context import RequestContext
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.protocols.connection.server import ServerParts
 from node.protocols.http import json_input
+from node.protocols.http.errors import error_headers, http_status
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import JsonObject
+from node.protocols.http.proto_json import to_json
 
 _PAGE_URL = re.compile(r"(https?://([A-Za-z0-9_.:\[\]-]+))/[A-Za-z0-9/%_.~!$&'()*+,;=:@-]{0,1000}")
 _CALLBACK_FIELDS = ("code", "state", "secret", "redirect_uri")
@@ -69,20 +71,27 @@ class BrowserSessions:
         if self._callers.auth_mode is AuthMode.DISABLED:
             return self._reply(context)
         has_header = "Authorization" in request.headers
-        secret = self._secret(request)
+        if not has_header and (secret := self._secret(request)):
+            return await self._describe_session(secret, exchange)
         try:
-            if secret and not has_header:
-                await self._callers.resume("GetSession", secret, context)
-            elif has_header or context.origin().certificate:
+            if has_header or context.origin().certificate:
                 await self._callers.authenticate("GetSession", context)
-        except RenewalFailed:
-            pass  # The console then offers other logins. The cookie stays for a later renewal.
         except RequestRefused as refused:
             if has_header or refused.reason != "UNAUTHENTICATED":
                 raise
-            # A stale cookie would hide a client certificate, or anonymous access where allowed.
-            return self._reply(context, self._cookie(request, "") if secret else {})
         return self._reply(context)
+
+    async def _describe_session(self, secret: str, exchange: Exchange) -> JsonReply:
+        """Succeeds even if the session cannot be used, so that the console offers a new login."""
+        try:
+            await self._callers.resume("GetSession", secret, exchange.context)
+        except RequestRefused as refused:
+            if refused.reason != "UNAUTHENTICATED":  # The cookie may work again later.
+                return self._reply(exchange.context, session_unavailable=refused.error.message)
+            # A stale cookie would hide a client certificate, or anonymous access where allowed.
+            deletion = self._cookie(exchange.request, "")
+            return self._reply(exchange.context, deletion, session_ended=refused.error.message)
+        return self._reply(exchange.context)
 
     async def _log_in(self, exchange: Exchange) -> JsonReply:
         credentials = _credentials(exchange.body)
@@ -110,19 +119,24 @@ class BrowserSessions:
         return self._reply(context, self._cookie(exchange.request, secret))
 
     async def _log_out(self, exchange: Exchange) -> JsonReply:
-        sign_out_url = await self._end_session(exchange)
-        return self._reply(exchange.context, self._cookie(exchange.request, ""), sign_out_url)
+        sign_out = await self._end_session(exchange)
+        further = {"sign_out_url": sign_out.url} if sign_out.url else {}
+        if not sign_out.unreached:
+            return self._reply(exchange.context, self._cookie(exchange.request, ""), **further)
+        # The cookie stays, so that the request can be repeated.
+        nodes = " and ".join(f"node {node_id}" for node_id in sign_out.unreached[:10])
+        text = f"the session may still be valid on {nodes}, which cannot be reached"
+        refused = RequestRefused("NO_LEADER", text)
+        document = {"error": to_json(refused.error), **further}
+        headers = error_headers(refused.error)
+        return JsonReply(lambda: document, status=http_status(refused), headers=headers)
 
-    async def _end_session(self, exchange: Exchange) -> str:
-        """Returns the URL for signing out at the session's identity provider, if it has one."""
+    async def _end_session(self, exchange: Exchange) -> SignOut:
         secret = self._secret(exchange.request)
-        try:
-            return await self._callers.log_out(secret, replace(exchange.context))
-        except RequestRefused:  # There is none, or its node is down.
-            return ""
+        return await self._callers.log_out(secret, replace(exchange.context))
 
     def _reply(
-        self, context: RequestContext, headers: dict[str, str] | None = None, sign_out_url: str = ""
+        self, context: RequestContext, headers: dict[str, str] | None = None, **further: str
     ) -> JsonReply:
         document: JsonObject = {
             "auth_required": self._callers.auth_mode is AuthMode.REQUIRED,
@@ -130,14 +144,13 @@ class BrowserSessions:
             "principal": None if context.principal is ANONYMOUS else context.principal.name,
             "node_id": self._node.config.machine_id,
             "version": self._node.version,
+            **further,
         }
         if context.principal.display_name:
             document["display_name"] = context.principal.display_name
         if self._callers.has_single_sign_on:
             is_only = self._node.config.oidc_hide_password_form
             document["single_sign_on"] = "only" if is_only else "offered"
-        if sign_out_url:
-            document["sign_out_url"] = sign_out_url
         return JsonReply(lambda: document, headers=headers or {})
 
     def _secret(self, request: web.Request) -> str:

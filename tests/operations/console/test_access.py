@@ -93,7 +93,11 @@ async def test_an_administrator_grants_rights_that_bind_a_user(console, client, 
     await console.press("Change my password")
     await console.submit(
         "Set password",
-        {"New password": "battery staple", "Repeat it": "battery"},
+        {
+            "Current password": "correct horse",
+            "New password": "battery staple",
+            "Repeat it": "battery",
+        },
         refusal="The two passwords differ.",
     )
     await console.submit("Set password", {"Repeat it": "battery staple"})

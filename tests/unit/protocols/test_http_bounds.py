@@ -7,8 +7,6 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
-from node.api.auth import logins
-from node.api.auth.permissions import AuthMethod, Principal
 from node.base.rpc.errors import RequestRefused
 from node.base.work.budget import InputTurns
 from node.local_node import free_ports
@@ -49,22 +47,6 @@ async def test_a_slow_upload_keeps_its_room_while_it_makes_progress():
         with pytest.raises(RequestRefused, match="THROTTLED"):
             budget.check("anonymous", 50_000)
     assert renewed == ["socket"]
-
-
-async def test_logins_are_bounded_and_expire(monkeypatch):
-    monkeypatch.setattr(logins, "LOGINS_MAX", 3)
-    monkeypatch.setattr(logins, "PRINCIPAL_LOGINS_MAX", 2)
-    alone = SimpleNamespace(node_id=1, peers=[], calls=SimpleNamespace(serve=lambda *_: None))
-    store = logins.LoginStore(alone, lambda _principal: "")
-    people = [Principal(name, AuthMethod.OIDC, ("group:g",), 7, 0, "key") for name in "abbbc"]
-    issued = [store.create(one, 60) for one in people[:4]]
-    assert await store.find(issued[0]) == people[0]  # One principal does not displace others.
-    issued.append(store.create(people[4], 60))
-    assert [await store.find(secret) for secret in issued[2:]] == people[2:]
-    expired = store.create(people[0], 0)
-    for secret in (*issued[:2], expired, "", "2" + issued[4][1:], issued[4] + "x"):
-        with pytest.raises(RequestRefused, match="UNAUTHENTICATED"):
-            await store.find(secret)
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,10 @@ again depends on the stamp that the provider has given it:
 Repeating a login with a password that has changed counts as a failed login at the provider. It is
 therefore done only while the account is in use.
 
-This module closes no connection. Admission reviews each connection, call and console session every
-second, and learns from `why_withdrawn` and `has_changed` what the provider has said since. Those
-reviews also show which accounts are still in use.
+This module closes no connection. Admission reviews each connection and call every second, and
+learns from `why_withdrawn` and `has_changed` what the provider has said since. Those reviews also
+show which accounts are still in use. A console session belongs to all nodes, so it takes an
+*exported* account along, and login_renewals.py has that checked.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from math import inf
+from typing import NamedTuple
 
 from cluster.tasks import TaskGroup
 from node.api.auth.credentials import Password, ProviderUnavailable
@@ -39,6 +41,7 @@ from node.api.auth.providers.provider import (
     Provider,
     ProviderFailed,
 )
+from node.api.auth.providers.sealed_passwords import seal, unseal
 from node.api.auth.tokens import RootToken
 from node.base.background.timing import every
 from node.base.counters import NodeCounters
@@ -61,7 +64,7 @@ _WRONG = "the user name or password is wrong"
 class _Account:
     fingerprint: bytes
     credentials: Password | None  # if a recheck may have to repeat the login
-    principal: Principal  # Its `proof` identifies this object, and ends with the first stamp.
+    principal: Principal  # Its `proof` identifies this object.
     stamp: str
     logged_in_at: float = -inf
     recheck_at: float = -inf
@@ -74,6 +77,12 @@ class _Account:
     @property
     def may_be_rechecked(self) -> bool:
         return self.credentials is None or self.idle_s <= _IDLE_STEP_S
+
+
+class ExportedAccount(NamedTuple):
+    principal: Principal  # Its `proof` is the stamp.
+    sealed_password: bytes  # It is empty if no recheck needs it.
+    recheck_in_s: float
 
 
 class ExternalAccounts:
@@ -92,7 +101,7 @@ class ExternalAccounts:
         tasks: TaskGroup,
     ) -> None:
         self._calls = {one.method: ProviderCalls(one, counters) for one in providers}
-        self._recheck_s = recheck_s
+        self.recheck_s = recheck_s
         self._reuse_s = min(ANSWER_REUSE_S, recheck_s or ANSWER_REUSE_S)
         self._catalog = catalog
         self._root_token = root_token
@@ -127,18 +136,37 @@ class ExternalAccounts:
             return None
         return account.principal
 
-    def adopt(self, principal: Principal) -> Principal | None:
-        """Takes over the rechecks of a login that another node has accepted.
+    def export(self, principal: Principal, secret: str) -> ExportedAccount:
+        """Returns what any node needs to check a browser's login, whose cookie has the secret."""
+        account = self._by_proof.get(principal.proof)
+        if account is None:
+            raise RequestRefused("UNAUTHENTICATED", _no_longer_accepted(principal))
+        return ExportedAccount(
+            replace(account.principal, proof=account.stamp),
+            seal(account.credentials, secret) if account.credentials else b"",
+            max(0.0, account.recheck_at - self._now()),
+        )
 
-        Returns the principal with which this node knows it, or None if only a node that has the
-        password can check it.
-        """
-        stamp = principal.proof.partition(" ")[2]
-        if not stamp or principal.method not in self._calls:
-            return None
-        fingerprint = self._digest(principal.proof)
-        account = self._by_fingerprint.get(fingerprint)
-        return (account or self._add(fingerprint, None, replace(principal, proof=stamp))).principal
+    async def check_exported(self, principal: Principal, sealed: bytes, secret: str) -> Principal:
+        """Returns the principal with its current stamp. Raises RequestRefused."""
+        credentials = unseal(sealed, secret) if sealed else None
+        account = _Account(b"", credentials, principal, principal.proof)
+        calls = self._calls[principal.method]
+        try:
+            if self._local_secrets().has_name(account.name):
+                raise LoginDenied
+            async with calls.turn():
+                answer = await _ask_again(account, calls)
+        except LoginDenied:
+            raise RequestRefused("UNAUTHENTICATED", _no_longer_accepted(principal)) from None
+        except ProviderFailed:
+            raise _unavailable(f"{calls.provider.title} cannot check the login now") from None
+        if (answer.name, answer.groups) != (principal.name, principal.groups):
+            raise RequestRefused("UNAUTHENTICATED", "the account's groups have changed")
+        return answer
+
+    def has_provider(self, method: AuthMethod) -> bool:
+        return method in self._calls
 
     async def log_in(self, credentials: Password, host: str, *, is_fresh: bool) -> Principal:
         """Raises RequestRefused. `is_fresh` states that the catalog has all local users."""
@@ -170,8 +198,8 @@ class ExternalAccounts:
             account.idle_s = 0
             return ""
         if not principal.proof.startswith(self._proof_prefix):
-            return ""  # This is a console session, which the node that holds it has just checked.
-        return f"the login of {principal.name} is no longer accepted"
+            return ""  # This is a console session, which has just been checked.
+        return _no_longer_accepted(principal)
 
     def has_changed(self, principal: Principal) -> bool:
         """Returns whether the provider now reports other groups or another name."""
@@ -227,7 +255,7 @@ class ExternalAccounts:
             self._forget(account)
             account = None
         if account is None:
-            is_needed = self._recheck_s and not answer.proof.startswith(PASSWORD_STAMP)
+            is_needed = self.recheck_s and not answer.proof.startswith(PASSWORD_STAMP)
             account = self._add(fingerprint, credentials if is_needed else None, answer)
         account.idle_s = 0
         account.logged_in_at = self._now()
@@ -237,7 +265,7 @@ class ExternalAccounts:
     def _add(self, fingerprint: bytes, credentials: Password | None, answer: Principal) -> _Account:
         if len(self._by_proof) >= ACCOUNTS_MAX:
             raise _unavailable("too many external accounts are logged in")
-        proof = f"{self._proof_prefix}{next(self._numbers)} {answer.proof}"
+        proof = f"{self._proof_prefix}{next(self._numbers)}"
         account = _Account(fingerprint, credentials, replace(answer, proof=proof), answer.proof)
         self._by_fingerprint[fingerprint] = account
         self._by_proof[proof] = account
@@ -248,7 +276,7 @@ class ExternalAccounts:
         if principal != account.principal:
             account.principal = principal
         account.stamp = answer.proof
-        account.recheck_at = self._now() + self._recheck_s
+        account.recheck_at = self._now() + self.recheck_s
 
     def _note_denial(self, fingerprint: bytes) -> None:
         if account := self._by_fingerprint.get(fingerprint):
@@ -332,6 +360,10 @@ async def _ask_again(account: _Account, calls: ProviderCalls[Provider]) -> Princ
 
 def _has_new_password(account: _Account, answer: Principal) -> bool:
     return answer.proof.startswith(PASSWORD_STAMP) and answer.proof != account.stamp
+
+
+def _no_longer_accepted(principal: Principal) -> str:
+    return f"the login of {principal.name} is no longer accepted"
 
 
 def _unavailable(why: str) -> ProviderUnavailable:

@@ -8,6 +8,7 @@ import { copy } from "../components/toasts.js";
 import { security } from "../lib/api.js";
 import { enumLabel } from "../lib/format.js";
 import { findSubscription, findTopic, readable } from "../lib/names.js";
+import { session } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.AclEntry} entry */
@@ -36,11 +37,15 @@ export function createUser() {
 }
 
 /** @param {string} name */
-export function setPassword(name) {
+export function setPassword(name, hasPassword = true) {
+  const isOwn = hasPassword && name === session.value?.principal;
+  /** @type {import("../components/form.js").Field[]} */
+  const proof = [{ name: "current", label: "Current password", type: "password", required: true }];
   openForm({
     title: `Set the password of ${name}`,
     explanation: "Connections and logins that use the old password end.",
     fields: [
+      ...(isOwn ? proof : []),
       {
         name: "password",
         label: "New password",
@@ -51,9 +56,9 @@ export function setPassword(name) {
       { name: "again", label: "Repeat it", type: "password", required: true },
     ],
     submit: "Set password",
-    async run({ password, again }) {
+    async run({ current, password, again }) {
       if (password !== again) throw new Error("The two passwords differ.");
-      await security("AlterUser", { name, password });
+      await security("AlterUser", { name, password, current_password: current });
       return "Changed the password.";
     },
   });

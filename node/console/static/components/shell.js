@@ -1,7 +1,7 @@
 // Frames the current view with the navigation, and handles the global keys.
 
 import { href, useRoute } from "../lib/router.js";
-import { signOut } from "../lib/session.js";
+import { signOut, signOutFailure } from "../lib/session.js";
 import { toggleTheme } from "../lib/theme.js";
 import { html, useEffect, useErrorBoundary, useRef } from "../lib/ui.js";
 import { Connection } from "./connection.js";
@@ -10,7 +10,7 @@ import { icon } from "./icon.js";
 import { hasNoRights, NoRights } from "./identity.js";
 import { button, card } from "./page.js";
 import { Palette } from "./palette.js";
-import { empty } from "./states.js";
+import { empty, notice } from "./states.js";
 import { Toasts, toast } from "./toasts.js";
 
 /** @import { Content } from "../lib/ui.js" */
@@ -83,6 +83,7 @@ export function Shell({ session, menu, onSignIn }) {
     </div></aside>
     <main ref=${main} tabindex="-1">
       <${Connection} nodeId=${session.node_id} />
+      ${signOutFailure && notice("critical", `Not signed out: ${signOutFailure}.`)}
       ${hasNoRights(session.identity) && html`<${NoRights} />`}
       <${Boundary} key=${page}>
         ${view ?? card("", empty("search", "There is no such page", "Check the link, or press / to search."))}

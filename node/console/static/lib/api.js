@@ -11,13 +11,15 @@ const PAGES_MAX = 10;
 /** Whether the serving node answered the latest request. */
 export const reachable = new Store(true);
 
-/** Counts the responses that asked for a login. */
-export const rejections = new Store(0);
+/** The latest response that asked for a login. */
+export const rejection = new Store(/** @type {ApiError | undefined} */ (undefined));
 
 export class ApiError extends Error {
-  /** @param {{reason: string, message: string, outcome_known?: boolean}} error */
-  constructor(error) {
+  /** @param {{reason: string, message: string, outcome_known?: boolean}} error
+   * @param {any} [body] The whole response. */
+  constructor(error, body) {
     super(error.message);
+    this.body = body;
     this.reason = error.reason;
     this.outcomeKnown = error.outcome_known ?? true;
   }
@@ -54,8 +56,9 @@ export async function request(method, path, body, signal, timeoutMs = RESPONSE_T
   }
   reachable.set(true);
   if (response.ok) return parsed;
-  if (response.status === 401 && !path.startsWith("session")) rejections.set(rejections.value + 1);
-  throw new ApiError(parsed.error);
+  const error = new ApiError(parsed.error, parsed);
+  if (response.status === 401 && !path.startsWith("session")) rejection.set(error);
+  throw error;
 }
 
 /** @param {string} message */

@@ -1,7 +1,7 @@
 // Tracks who is signed in. The node enforces ACLs; `can` only keeps the console from offering
 // actions that would be denied.
 
-import { rejections, request, security } from "./api.js";
+import { ApiError, rejection, request, security } from "./api.js";
 import { readable } from "./names.js";
 import { Store } from "./store.js";
 
@@ -10,15 +10,32 @@ import { Store } from "./store.js";
  * @property {string | null} principal
  * @property {string} [display_name] What the identity provider calls the person.
  * @property {"offered" | "only"} [single_sign_on]
+ * @property {string} [session_ended] Why the cookie's session has ended.
+ * @property {string} [session_unavailable] Why it cannot be used for now.
  * @property {number} node_id
  * @property {string} version
  * @property {Api.WhoAmIResponse} [identity] Absent while a login is required. */
 
 export const session = new Store(/** @type {Session | undefined} */ (undefined));
 
+/** Why the sign-in page is shown to somebody who was signed in, or an empty string. */
+export const endNotice = new Store("");
+
+const ENDED = "the session has ended";
+// The browser deletes the cookie in both cases, so no node can tell which it was.
+const ENDED_WITHOUT_COOKIE = `${ENDED}: it has reached its time limit, or was ended in another tab`;
+// This outlives the visit to the identity provider's sign-out page.
+const FAILURE_KEY = `quorumq-sign-out ${location.pathname.replace(/index\.html$/, "")}`;
+
+/** Why the latest sign-out has not reached all nodes, or null. */
+export const signOutFailure = sessionStorage.getItem(FAILURE_KEY);
+sessionStorage.removeItem(FAILURE_KEY);
+
 export async function loadSession() {
   /** @type {Session} */
   const loaded = await request("GET", "session");
+  if (loaded.session_ended) endNotice.set(loaded.session_ended);
+  if (loaded.session_unavailable && session.value?.identity) return session.value;
   if (loaded.principal !== null || !loaded.auth_required) {
     loaded.identity = await security("WhoAmI", {});
   }
@@ -38,15 +55,44 @@ export async function checkCookie() {
   }
 }
 
+/** Throws if no node has answered. */
 export async function signOut() {
-  const { sign_out_url: providerPage } = await request("DELETE", "session");
+  isSigningOut = true;
+  let answer;
+  try {
+    answer = await request("DELETE", "session");
+  } catch (error) {
+    // If other nodes have ended the session, the provider's must end too.
+    if (!(error instanceof ApiError && error.reason === "NO_LEADER")) {
+      isSigningOut = false;
+      throw error;
+    }
+    sessionStorage.setItem(FAILURE_KEY, error.message);
+    answer = error.body;
+  }
   // Either way, the browser discards everything that the previous user was shown.
-  if (providerPage) location.replace(providerPage);
+  if (answer.sign_out_url) location.replace(answer.sign_out_url);
   else location.reload();
 }
 
-rejections.subscribe(() => {
-  if (session.value?.identity) session.set({ ...session.value, identity: undefined });
+let isSigningOut = false;
+let isConfirming = false;
+
+// One rejection does not prove that the session has ended, and leaving the page discards its forms.
+rejection.subscribe(async () => {
+  if (!session.value?.identity || isSigningOut || isConfirming) return;
+  const message = rejection.value?.message ?? "";
+  const wasSignedIn = session.value.principal !== null;
+  isConfirming = true;
+  try {
+    if (!(await loadSession()).identity && wasSignedIn && !endNotice.value) {
+      endNotice.set(message.startsWith(ENDED) ? message : ENDED_WITHOUT_COOKIE);
+    }
+  } catch {
+    // The next rejection causes another attempt.
+  } finally {
+    isConfirming = false;
+  }
 });
 
 /** Returns whether the user's ACL entries allow an action.
@@ -87,7 +133,8 @@ function covers(pattern, topic) {
   if (pattern === "*/*") return true;
   const [full, name] = [fullName(pattern), fullName(topic)];
   if (full.endsWith("**")) return readable(name).startsWith(readable(full.slice(0, -2)));
-  return full.endsWith("*") ? name.startsWith(full.slice(0, -1)) : name === full;
+  if (!full.endsWith("*")) return name === full;
+  return [name, readable(name)].some((it) => it.startsWith(full.slice(0, -1)));
 }
 
 /** @param {string} topic */

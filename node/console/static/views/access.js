@@ -93,7 +93,7 @@ function Users() {
           label: "Actions",
           kind: "actions",
           cell: (it) => [
-            button("Set password", () => setPassword(it.name), { kind: "small" }),
+            button("Set password", () => setPassword(it.name, it.has_password), { kind: "small" }),
             button(it.disabled ? "Enable" : "Disable", () => toggleUser(it), { kind: "small" }),
             button("Delete", () => deleteUser(it.name), { kind: "small destructive" }),
           ],

@@ -1,6 +1,7 @@
 import { segmented } from "../components/page.js";
 import { notice } from "../components/states.js";
-import { session, signIn } from "../lib/session.js";
+import { FAST_MS, useQuery } from "../lib/query.js";
+import { endNotice, loadSession, session, signIn, signOutFailure } from "../lib/session.js";
 import { signInFailure, startSignIn } from "../lib/single-sign-on.js";
 import { useStore } from "../lib/store.js";
 import { html, useEffect, useState } from "../lib/ui.js";
@@ -8,12 +9,21 @@ import { html, useEffect, useState } from "../lib/ui.js";
 /** @param {{nodeId: number}} props */
 export function Login({ nodeId }) {
   const singleSignOn = session.value?.single_sign_on;
+  const unavailable = session.value?.session_unavailable;
+  const ended = useStore(endNotice);
+  const why = unavailable ?? ended;
+  useQuery(unavailable ? [] : null, loadSession, FAST_MS); // The session may yet recover.
   useEffect(() => {
     document.title = "Sign in · quorumq";
   }, []);
   return html`<main class="standalone login card">
     <div class="brand"><img src="logo.svg" alt="" width="26" height="26" />quorumq</div>
     <div><h1>Sign in</h1><p class="muted">Node ${nodeId} at ${location.host}</p></div>
+    ${
+      signOutFailure
+        ? notice("critical", `Not signed out everywhere: ${signOutFailure}.`)
+        : why && notice("warning", `${why[0].toUpperCase()}${why.slice(1)}.`)
+    }
     ${singleSignOn && html`<${SingleSignOn} />`}
     ${singleSignOn !== "only" && html`<${PasswordForm} isPrimary=${!singleSignOn} />`}
   </main>`;

@@ -4,17 +4,17 @@ import asyncio
 import random
 import time
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from yarl import URL
 
+from cluster.api import PeerCalls, PeerError
 from cluster.tasks import TaskGroup
-from node.api.auth import oidc_client, single_sign_on
+from node.api.auth import login_renewals, oidc_client, single_sign_on
 from node.api.auth.credentials import SignInCallback
 from node.api.auth.failed_logins import FailedLogins
-from node.api.auth.logins import LoginStore, RenewalFailed
+from node.api.auth.logins import LoginStore
 from node.api.auth.oidc import OidcVerifier
 from node.api.auth.options import OidcClientOptions, OidcOptions
 from node.api.auth.providers import calls
@@ -33,17 +33,43 @@ from tests.integration.identity_provider import (
 PAGE = "https://mq.example.com/"
 
 
-class Node:
-    """Holds the parts of a node that single sign-on uses. `has_expired` stands for its clock."""
+class Network(dict):
+    """Carries the calls between the nodes, which it holds by id."""
 
-    def __init__(self, provider, tasks):
+    async def call(self, node_id, method, request, **_options):
+        await asyncio.sleep(0)
+        if node_id not in self:
+            raise PeerError("TIMEOUT", "it is cut off")
+        return await self[node_id].calls.answer(method, request)
+
+
+class Node:
+    """Holds the parts of a node that single sign-on uses. Its clock is `ahead_s` ahead."""
+
+    def __init__(self, provider, tasks, network, node_id=1, peers=()):
         self.provider = provider
         self.tasks = tasks
-        self.has_expired = False
-        alone = SimpleNamespace(node_id=1, peers=[], calls=SimpleNamespace(serve=lambda *_: None))
-        self.logins = LoginStore(alone, lambda _principal: "expired" if self.has_expired else "")
+        self.ahead_s = 0
+        self.node_id = node_id
+        self.peers = list(peers)
+        self.time = self
+        self.external = None
+        self.network = network
+        network[node_id] = self
         self.client = OidcClientOptions(client_id=CLIENT_ID, secret_file=provider.secret_file)
         self.configure()
+
+    def now_ms(self):
+        return int((time.time() + self.ahead_s) * 1000)
+
+    def is_alive(self, _node_id):
+        return False  # It then pulls only at its start.
+
+    def why_invalid(self, principal):
+        return "the JWT has expired" if principal.expires_at_ms <= self.now_ms() else ""
+
+    async def why_ended(self, principal):
+        return self.why_invalid(principal)
 
     def configure(self, **changes):
         provider = self.provider
@@ -51,21 +77,18 @@ class Node:
         options = replace(
             options, **{"ca_file": provider.tls.ca_file, "client": self.client} | changes
         )
-        self.sign_on = single_sign_on.SingleSignOn(
-            options,
-            OidcVerifier(options),
-            FailedLogins(),
-            lambda: int(time.time() * 1000),
-            self.tasks,
-            NodeCounters(),
+        self.single_sign_on = self.sign_on = single_sign_on.SingleSignOn(
+            options, OidcVerifier(options), FailedLogins(), self.now_ms, self.tasks, NodeCounters()
         )
+        self.calls = PeerCalls(self.node_id, self.network)
+        self.logins = LoginStore(self, None, self, self.tasks)
 
     async def sign_in(self):
         secret = self.logins.new_secret()
         back = self.provider.authorize(await self.sign_on.authorization_url(secret, PAGE))
         callback = SignInCallback(back.query["code"], back.query["state"], secret, PAGE)
         session = await self.sign_on.redeem(callback, "host")
-        return self.logins.create(session.principal, 600, session)
+        return await self.logins.create(session.principal, 6_000, session)
 
 
 @pytest.fixture
@@ -78,17 +101,28 @@ async def provider(tmp_path, monkeypatch):
 @pytest.fixture
 async def node(provider):
     tasks = TaskGroup("node")
-    yield Node(provider, tasks)
+    yield Node(provider, tasks, Network())
+    await tasks.cancel_and_wait()
+
+
+@pytest.fixture
+async def nodes(provider):
+    tasks = TaskGroup("nodes")
+    network = Network()
+    for node_id in (1, 2, 3):
+        Node(provider, tasks, network, node_id, {1, 2, 3} - {node_id}).logins.start()
+    await asyncio.sleep(0)
+    yield network
     await tasks.cancel_and_wait()
 
 
 @pytest.fixture
 def renewal_is_due(monkeypatch):
     """Makes renewals due at once, until the returned function is called."""
-    monkeypatch.setattr(single_sign_on, "RENEW_AFTER_S_MAX", 0)
-    monkeypatch.setattr(single_sign_on, "RETRY_S", 600)
-    monkeypatch.setattr(single_sign_on, "_PATIENCE_S", 600)  # A renewal is a real TLS request.
-    return lambda: monkeypatch.setattr(single_sign_on, "RENEW_AFTER_S_MAX", 600)
+    monkeypatch.setattr(login_renewals, "RENEW_AFTER_MS_MAX", 0)
+    monkeypatch.setattr(login_renewals, "RETRY_MS", 6_000_000)
+    monkeypatch.setattr(login_renewals, "_PATIENCE_MS", 600_000)  # A renewal is a real TLS request.
+    return lambda: monkeypatch.setattr(login_renewals, "RENEW_AFTER_MS_MAX", 600_000)
 
 
 async def test_only_tokens_for_this_client_and_this_sign_in_are_accepted(node, provider):
@@ -300,13 +334,41 @@ async def test_a_response_that_never_ends_is_given_up(node, provider, monkeypatc
     assert "no answer in time" in caplog.text
 
 
-async def test_concurrent_requests_share_a_renewal(node, provider, renewal_is_due):
-    secret = await node.sign_in()
+async def test_concurrent_requests_to_all_nodes_share_a_renewal(nodes, provider, renewal_is_due):
+    secret = await nodes[1].sign_in()
     renewal_is_due()
     provider.groups = []
-    found = await asyncio.gather(*(node.logins.find(secret) for _ in range(20)))
+    found = await asyncio.gather(*(node.logins.find(secret) for node in [*nodes.values()] * 7))
     assert {(one.groups, one.display_name) for one in found} == {((), "ada")}
     assert [form["grant_type"] for form in provider.forms[1:]] == ["refresh_token"]
+
+
+async def test_a_node_that_was_away_does_not_use_a_spent_refresh_token(
+    nodes, provider, renewal_is_due
+):
+    secret = await nodes[1].sign_in()
+    renewal_is_due()
+    away = nodes.pop(1)
+    provider.groups = ["new"]
+    assert (await nodes[2].logins.find(secret)).groups == ("group:new",)
+    assert (await away.logins.find(secret)).groups == ("group:new",)
+    assert len(provider.forms) == 2
+
+
+async def test_a_node_that_is_cut_off_leaves_the_renewal_to_the_others(
+    nodes, provider, renewal_is_due
+):
+    secret = await nodes[1].sign_in()
+    del nodes[2], nodes[3]
+    assert (await nodes[1].logins.find(secret)).name == "oidc:id-ada"
+    assert len(provider.forms) == 1
+
+
+async def test_a_repeated_sign_out_has_the_provider_s_page_but_not_the_token(nodes, provider):
+    secret = await nodes[1].sign_in()
+    first, second = [URL((await nodes[n].logins.end(secret)).url) for n in (2, 3)]
+    assert "id_token_hint" in first.query
+    assert second == first.without_query_params("id_token_hint")
 
 
 @pytest.mark.parametrize(
@@ -327,15 +389,16 @@ async def test_a_login_lasts_as_long_as_its_token_while_the_provider_hangs(
 ):
     secret = await node.sign_in()
     provider.fault = hanging
-    monkeypatch.setattr(single_sign_on, "_PATIENCE_S", 0)
+    monkeypatch.setattr(login_renewals, "_PATIENCE_MS", 0)
     monkeypatch.setattr(oidc_client, "RENEWAL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(login_renewals, "_ATTEMPT_MS_MAX", 6_000_000)
     assert (await node.logins.find(secret)).name == "oidc:id-ada"
-    node.has_expired = True
+    node.ahead_s = 700
     for _ in range(3):
-        with pytest.raises(RenewalFailed):
+        with pytest.raises(RequestRefused, match=r"THROTTLED.*does not renew"):
             await node.logins.find(secret)
     assert len(provider.forms) <= 2  # The requests have not caused an attempt each.
-    _, sign_out_url = await node.logins.end(secret)
+    sign_out_url = (await node.logins.end(secret)).url
     assert sign_out_url.startswith(f"{provider.url}/logout?")
 
 
@@ -343,7 +406,7 @@ async def test_a_login_without_a_refresh_token_ends_with_its_token(node, provide
     provider.response = {"refresh_token": None}
     secret = await node.sign_in()
     await node.logins.find(secret)
-    node.has_expired = True
+    node.ahead_s = 700
     with pytest.raises(RequestRefused, match="the session has ended"):
         await node.logins.find(secret)
     assert len(provider.forms) == 1
