@@ -5,6 +5,8 @@ and measures how long it has stayed the same. It stores the digest and its first
 as an IdleMark, so that the next leader continues from there. Between polls, the work does not
 depend on the number of subscriptions.
 
+The offsets of a Kafka group can outlast their default expiry; see kafka_groups/idle_offsets.py.
+
 An instance is followed only while it is loaded. It may be *parked*, which leaves it only on disk,
 until its next poll.
 """
@@ -17,6 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -26,6 +29,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_each
 from node.base.work.pace import paced
 from node.delivery.dead_letters.check import DeadLetterCheck
+from node.delivery.kafka_groups.idle_offsets import excess_groups, has_default_expiry
 from node.delivery.queue.leader.registry import DispatcherRegistry
 from node.delivery.unused import expires_in_ms, reap
 from node.log.events.service import EventLog
@@ -53,10 +57,16 @@ _POLLS = 4  # per expiry period; each one wakes all partitions
 _RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
 _RETRY_MS = 5_000
 _ASK_TIMEOUT_S = 5.0
+_EXCESS_REVIEW_MS = 30_000
 _ROWS_PER_POLL = 200
 _SUBSCRIPTION_PARTITIONS_PER_POLL = 5_000
 
 IN_USE = b""  # the digest of a subscription that has a consumer now
+
+
+class _Use(NamedTuple):
+    digest: bytes
+    has_records: bool  # Some partition still has the records to which a group's offset refers.
 
 
 @dataclass(slots=True)
@@ -71,6 +81,7 @@ class _Clock:
     spared_until_ms: int | None = None  # the end of the grace; None until all partitions answer
     # The idle time includes the wall time that had passed before this node took over.
     is_inherited: bool = False
+    is_overdue: bool = False  # It has expired, but is kept for the sake of its records.
 
 
 @dataclass(slots=True)
@@ -114,6 +125,8 @@ class IdleSubscriptions:
         self._catalog = self.access.catalog
         self._probe = SubscriptionUseProbe(self.router, self.dispatchers)
         self._now_ms = 0
+        self._excess_groups: set[str] = set()
+        self._review_at_ms = 0
         self._instances: dict[int, _TopicClocks] = {}  # the loaded ones that have clocks, by id
         self._changed: dict[int, None] = {}  # Their rows or their leadership may have changed.
         self.router.instances.led_watchers.append(self._changed.setdefault)
@@ -151,6 +164,20 @@ class IdleSubscriptions:
                 self._follow_instance(group_id)
             for clocks in self._instances.values():
                 self._poll_if_due(clocks)
+            if self._now_ms >= self._review_at_ms:
+                await self._review_excess([*led.values(), *self._instances.values()])
+
+    async def _review_excess(self, topics: Sequence[_TopicClocks]) -> None:
+        """Makes the overdue offsets of the groups that have to make room due at once."""
+        self._review_at_ms = self._now_ms + _EXCESS_REVIEW_MS
+        self._excess_groups = await excess_groups(self._catalog)
+        if not self._excess_groups:
+            return
+        async for clocks in paced(topics):
+            for clock in clocks.clocks:
+                if clock.is_overdue and clock.row.name in self._excess_groups:
+                    clock.poll_at_ms = 0
+            clocks.schedule()
 
     async def _expiring_by_topic(self) -> dict[int, list[Subscription]]:
         expiring: dict[int, list[Subscription]] = {}
@@ -238,16 +265,20 @@ class IdleSubscriptions:
         """Deletes the expired subscriptions, and stores the marks of the others. Raises
         RequestRefused if a partition or the controller does not answer."""
         rows = [clock.row for clock in clocks]
-        digests = await self._probe.digests(topic, rows, Deadline(_ASK_TIMEOUT_S))
+        uses = await self._probe.uses(topic, rows, Deadline(_ASK_TIMEOUT_S))
         if (local := self.router.led_here(topic.group_ids[0])) is None:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
         has_jumped = local.store.confirmed_ms() < wall_ms
         marks = []
         expired = {}
-        for clock, digest in zip(clocks, digests, strict=True):
+        for clock, (digest, has_records) in zip(clocks, uses, strict=True):
             mark = self._observe(clock, digest, wall_ms)
             has_expired = self._schedule(clock, wall_ms)
+            clock.is_overdue = has_expired and has_records and self._may_outlast(topic, clock.row)
+            if clock.is_overdue:
+                has_expired = False
+                clock.poll_at_ms = self._now_ms + self._period_ms(clock.row) // _POLLS
             # Inherited idle time comes from the wall clock, which cannot be trusted after a jump.
             if has_expired and not (has_jumped and clock.is_inherited):
                 expired[f"{clock.row.name} of {topic.name}"] = clock.row, digest
@@ -257,6 +288,9 @@ class IdleSubscriptions:
         if marks:
             command = t.SetIdleMarks(marks=tuple(marks))
             await self.access.command(lambda: command, c.Done, Deadline(_ASK_TIMEOUT_S))
+
+    def _may_outlast(self, topic: Topic, row: Subscription) -> bool:
+        return row.name not in self._excess_groups and has_default_expiry(self._catalog, topic, row)
 
     def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
         """Applies the result of a poll. Returns the mark that the catalog should have."""
@@ -330,7 +364,8 @@ class IdleSubscriptions:
             if not await self.dead_letter_check.have_left(target):
                 return
             # A consumer may have come while the dead letters were leaving.
-            if await self._probe.digests(topic, [row], Deadline(_ASK_TIMEOUT_S)) != [digest]:
+            (use,) = await self._probe.uses(topic, [row], Deadline(_ASK_TIMEOUT_S))
+            if use.digest != digest:
                 return
         async with self.events.deleting(target, target.idle_expiry(self._period_ms(row))):
             await self.access.command(command, c.Done, Deadline(_ASK_TIMEOUT_S))
@@ -348,17 +383,20 @@ class SubscriptionUseProbe:
         self._dispatchers = dispatchers
         self._uses = router.offer("subscription.uses", self._uses_here)
 
-    async def digests(
+    async def uses(
         self, topic: Topic, rows: Sequence[Subscription], deadline: Deadline
-    ) -> list[bytes]:
-        """Returns IN_USE for a subscription that has a consumer now. Raises RequestRefused unless
-        every partition answers."""
+    ) -> list[_Use]:
+        """The digest is IN_USE for a subscription that has a consumer now. Raises RequestRefused
+        unless every partition answers."""
         request = pb.SubscriptionUsesRequest(subscription_ids=(row.subscription_id for row in rows))
         answers = await ask_each(
             topic.group_ids, lambda group: self._router.ask(group, self._uses, request, deadline)
         )
         by_row = zip(*(answer.uses for answer in answers), strict=True)
-        return [self._digest(topic, row, uses) for row, uses in zip(rows, by_row, strict=True)]
+        return [
+            _Use(self._digest(topic, row, uses), not all(use.lacks_records for use in uses))
+            for row, uses in zip(rows, by_row, strict=True)
+        ]
 
     def _digest(self, topic: Topic, row: Subscription, uses: Sequence[pb.SubscriptionUse]) -> bytes:
         catalog = self._router.catalog
@@ -389,8 +427,10 @@ class SubscriptionUseProbe:
             return pb.SubscriptionUse(marks=marks)
         positions = machine.positions
         if (position := positions.get(subscription_id)) is None:
-            return pb.SubscriptionUse()
+            return pb.SubscriptionUse(lacks_records=True)
+        is_empty = machine.first_offset == machine.next_offset
         return pb.SubscriptionUse(
             is_used=subscription_id in positions.owners or positions.is_staged(subscription_id),
             marks=(position.generation, position.log_time_ms),
+            lacks_records=is_empty or position.group_offset < machine.first_offset,
         )

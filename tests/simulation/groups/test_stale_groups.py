@@ -7,11 +7,12 @@ from collections import Counter
 import pytest
 
 from node.base.rpc.fan_out import ask_each
-from node.delivery.kafka_groups import coordinator, offsets
+from node.delivery.kafka_groups import coordinator, idle_offsets, offsets
 from node.store.metadata.objects import group_summary
 from node.store.metadata.objects.group_records import stored_keys
 from node.store.metadata.topics import apply, subscription_settings
 from quorumq.v1 import admin_pb2 as admin
+from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, coordinator_of, filled_topic
 from tests.tiers import tiered
@@ -34,6 +35,11 @@ def catalog_of(cluster):
 
 async def abandon(cluster, numbers):
     await ask_each(numbers, lambda number: SimulatedMember(cluster, f"pod-{number}").commit(1))
+
+
+async def delete_records(cluster):
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.delete_records(TOPIC)
 
 
 async def restart_coordinator(cluster):
@@ -91,14 +97,15 @@ def test_idle_groups_cause_no_work_and_keep_nobody_out(monkeypatch, count):
 @pytest.mark.parametrize("nodes", tiered([3, 1]))
 @with_api
 async def test_offsets_and_groups_expire_across_restarts(cluster, *, short_expiry, nodes):
-    await filled_topic(cluster)
+    await filled_topic(cluster, records=1)
     await abandon(cluster, range(2))
+    await delete_records(cluster)
     for number in range(3):
         await asyncio.sleep(13)
         await restart_coordinator(cluster)
         if number == 1:
             await asyncio.sleep(2)
-            await SimulatedMember(cluster, "pod-1").commit(2, partition=1)
+            await SimulatedMember(cluster, "pod-1").commit(1, partition=1)
     assert stored_keys(catalog_of(cluster)) == ["pod-0", "pod-1"]
     await asyncio.sleep(25)
     assert await SimulatedMember(cluster).listed() == ["pod-1"]
@@ -106,6 +113,48 @@ async def test_offsets_and_groups_expire_across_restarts(cluster, *, short_expir
     catalog = catalog_of(cluster)
     assert (stored_keys(catalog), catalog.idle_marks) == ([], {})
     assert catalog.subscription_count == 0
+
+
+@pytest.mark.longer
+@with_api(nodes=1, until_s=900)
+async def test_only_the_default_expiry_waits_until_the_records_are_gone(cluster, *, short_expiry):
+    await filled_topic(cluster)
+    await abandon(cluster, range(2))
+    await SimulatedMember(cluster, "caught-up").commit(5)
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.alter_subscription(TOPIC, "pod-1", idle_expiry_ms=50_000)
+        await client.admin.create_subscription(
+            TOPIC, "native", kind="stream", idle_expiry_ms=EXPIRY_S * 1000
+        )
+    await asyncio.sleep(2 * EXPIRY_S)
+    await restart_coordinator(cluster)
+    await asyncio.sleep(2 * EXPIRY_S)
+    assert stored_keys(catalog_of(cluster)) == ["caught-up", "pod-0"]
+    assert catalog_of(cluster).subscription_count == 2
+    await delete_records(cluster)
+    await asyncio.sleep(EXPIRY_S)
+    assert stored_keys(catalog_of(cluster)) == []
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("limit", ["GROUPS_MAX", "STREAMS_MAX"])
+def test_the_groups_that_are_idle_longest_make_room(monkeypatch, short_expiry, limit):
+    monkeypatch.setattr(idle_offsets, limit, 4)
+
+    async def scenario(cluster):
+        await filled_topic(cluster)
+        for number in (2, 0, 1):
+            await abandon(cluster, [number])
+            await asyncio.sleep(EXPIRY_S)
+        assert stored_keys(catalog_of(cluster)) == ["pod-0", "pod-1", "pod-2"]
+        await abandon(cluster, [3])
+        await asyncio.sleep(3 * EXPIRY_S)
+        assert stored_keys(catalog_of(cluster)) == ["pod-0", "pod-1", "pod-3"]
+        await abandon(cluster, range(4, 8))
+        await asyncio.sleep(EXPIRY_S - 10)
+        assert stored_keys(catalog_of(cluster)) == ["pod-4", "pod-5", "pod-6", "pod-7"]
+
+    with_api.run(scenario, until_s=900)
 
 
 def test_statistics_leave_out_old_empty_groups_of_a_crowded_topic(monkeypatch):

@@ -48,8 +48,8 @@ async def add_subscription(cluster, topic, kind, expiry_ms):
 
 @pytest.mark.longer
 def test_subscriptions_expire_through_the_due_index_after_their_last_use(monkeypatch):
-    polls, digests = [], SubscriptionUseProbe.digests
-    monkeypatch.setattr(SubscriptionUseProbe, "digests", lambda *a: polls.append(1) or digests(*a))
+    polls, uses = [], SubscriptionUseProbe.uses
+    monkeypatch.setattr(SubscriptionUseProbe, "uses", lambda *a: polls.append(1) or uses(*a))
 
     async def scenario(cluster):
         def subscriptions():
