@@ -37,7 +37,9 @@ async def run(setup: Setup) -> Result:
             batch_bytes_max=256 << 10,
         )
         async with opened(setup, client, "bench-produce") as producer:
-            await client.admin.alter_topic("bench-produce", retention_bytes=PRODUCED_BYTES_KEPT)
+            await client.admin.alter_topic(
+                "bench-produce", retention_bytes=PRODUCED_BYTES_KEPT, allow_data_loss=True
+            )
             await _produce_for(producer, setup.warmup_s)
             async with metered(setup.cluster) as alone:
                 before_per_s = await _produce_for(producer, setup.seconds / 2)

@@ -66,8 +66,12 @@ class PythonCommands(RoutingCommands, ScheduleCommands, TransactionCommands):
         settings = _settings(config, TopicConfig())
         return MessageToDict(await self._clients[client].admin.create_topic(topic, **settings))
 
-    async def admin_alter_topic(self, client: str, topic: str, config: Json) -> None:
-        await self._clients[client].admin.alter_topic(topic, **_settings(config, TopicConfig()))
+    async def admin_alter_topic(
+        self, client: str, topic: str, config: Json, allow_data_loss: bool = False
+    ) -> None:
+        settings = _settings(config, TopicConfig())
+        admin = self._clients[client].admin
+        await admin.alter_topic(topic, allow_data_loss=allow_data_loss, **settings)
 
     async def admin_describe_topic(self, client: str, topic: str, timeout_ms: int = 0) -> Json:
         with self._admin(client, timeout_ms) as admin:

@@ -32,10 +32,23 @@ func (c *Client) CreateTopic(ctx context.Context, topic string, config *pb.Topic
 	return reply.GetTopic(), err
 }
 
+type allowDataLossKey struct{}
+
+// AllowDataLoss returns a context with which AlterTopic, AlterSubscription and Seek proceed although they delete or skip
+// unconsumed records. Without it, such a call fails with OPERATION_CONFLICT.
+func AllowDataLoss(ctx context.Context) context.Context {
+	return context.WithValue(ctx, allowDataLossKey{}, true)
+}
+
+func allowsDataLoss(ctx context.Context) bool {
+	return ctx.Value(allowDataLossKey{}) != nil
+}
+
 // AlterTopic changes the settings that are present in config. Those named in reset, such as "retention_ms", return to
 // their defaults.
 func (c *Client) AlterTopic(ctx context.Context, topic string, config *pb.TopicConfig, reset ...string) (*pb.TopicInfo, error) {
 	request := &pb.AlterTopicRequest{Name: topic, Config: config, UpdateMask: updateMask(config, reset)}
+	request.AllowDataLoss = allowsDataLoss(ctx)
 	reply, err := c.cluster.admin.AlterTopic(ctx, request)
 	return reply.GetTopic(), err
 }
@@ -80,6 +93,7 @@ func (c *Client) CreateSubscription(ctx context.Context, topic, name string, con
 // AlterSubscription changes the settings that are present in config. Those named in reset return to their defaults.
 func (c *Client) AlterSubscription(ctx context.Context, topic, name string, config *pb.SubscriptionConfig, reset ...string) (*pb.SubscriptionInfo, error) {
 	request := &pb.AlterSubscriptionRequest{Topic: topic, Name: name, Config: config, UpdateMask: updateMask(config, reset)}
+	request.AllowDataLoss = allowsDataLoss(ctx)
 	reply, err := c.cluster.admin.AlterSubscription(ctx, request)
 	return reply.GetSubscription(), err
 }
@@ -104,12 +118,14 @@ func (c *Client) DeleteSubscription(ctx context.Context, topic, name string) err
 	return err
 }
 
-// Seek moves a subscription in all partitions. Its consumers lose the records that they hold.
+// Seek moves a subscription in all partitions. Its consumers lose the records that they hold. An offset or a time
+// that skips records needs AllowDataLoss.
 func (c *Client) Seek(ctx context.Context, topic, subscription string, to Start) error {
 	if to.err != nil {
 		return to.err
 	}
-	reply, err := c.cluster.admin.Seek(ctx, &pb.SeekRequest{Topic: topic, Subscription: subscription, Start: to.position})
+	request := &pb.SeekRequest{Topic: topic, Subscription: subscription, Start: to.position, AllowDataLoss: allowsDataLoss(ctx)}
+	reply, err := c.cluster.admin.Seek(ctx, request)
 	if err != nil {
 		return err
 	}

@@ -73,6 +73,7 @@ class RegistersWorkload(Workload):
             if kind == SETTING:
                 config = admin_pb2.TopicConfig(retention_ms=RETENTION_MS + value)
                 request = admin_pb2.AlterTopicRequest(name=f"{SETTING}-{number}", config=config)
+                request.allow_data_loss = True  # An estimate would need the partitions' leaders.
                 await stubs.call("AlterTopic", request, timeout_s=TIMEOUT_S)
             else:
                 position = messaging_pb2.CommitPosition(partition=number, metadata=str(value))

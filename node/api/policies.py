@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import partial
 
+from google.protobuf.message import Message
+
 from node.api.access.admission import Admission, Q, Serve
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.queue_rights import queue_right, require_on_queue
 from node.api.access.rules import AUTHENTICATED
-from node.api.admin.calls import ALTER_SUBSCRIPTION_RULES, ALTER_TOPIC_RULES
+from node.api.admin.calls import ALTER_SUBSCRIPTION_RULES, ALTER_TOPIC_RULES, REMOVAL_RULES
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.removals import RemovalPreviews
 from node.api.context import RequestContext
+from node.api.events.requests import named_in
 from node.api.provisioning.preview import impact_of_row
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
@@ -33,6 +37,7 @@ from node.store.metadata.policies.queues import (
 from node.store.metadata.policies.subjects import queue_subject, topic_subject
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.queues_pb2 import PurgeQueueRequest
 
 
 class PolicyApi:
@@ -42,7 +47,12 @@ class PolicyApi:
     """
 
     def __init__(
-        self, service: PolicyService, queues: NamedQueues, admin: AdminService, admission: Admission
+        self,
+        service: PolicyService,
+        queues: NamedQueues,
+        admin: AdminService,
+        removals: RemovalPreviews,
+        admission: Admission,
     ) -> None:
         self._service = service
         self._queues = queues
@@ -63,6 +73,28 @@ class PolicyApi:
             partial(self._impact, admin.subscriptions.planned_subscription),
             *ALTER_SUBSCRIPTION_RULES,
         )
+        of_queues = ("purge_queue", "delete_queue", "delete_mqtt_session")
+        rules = REMOVAL_RULES | dict.fromkeys(of_queues, (self._queue_removal_rule,))
+        self._preview_removals = {
+            name: admission.query("PreviewRemoval", removals.of, *its_rules)
+            for name, its_rules in rules.items()
+        }
+
+    async def preview_removal(
+        self, request: pb.PreviewRemovalRequest, context: RequestContext
+    ) -> pb.PreviewRemovalResponse:
+        name = request.WhichOneof("removal") or "delete_topic"  # An empty request is refused.
+        impact = await self._preview_removals[name](getattr(request, name), context)
+        return pb.PreviewRemovalResponse(impact=impact)
+
+    def _queue_removal_rule(
+        self, request: Message, context: RequestContext
+    ) -> Iterator[Permission]:
+        named = named_in(request, context)
+        assert named is not None
+        is_purge = isinstance(request, PurgeQueueRequest) and not request.force
+        action = Action.CONSUME if is_purge else Action.ADMIN
+        yield queue_right(action, named.topic, self._queues.known(named.topic), context)
 
     async def preview_alteration(
         self, request: pb.PreviewAlterationRequest, context: RequestContext

@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 RESOURCES_MAX = 100
+SEEK = "seek"  # stands among the settings of a resource whose records are only skipped
 _RESOURCES_NAMED = 3
 
 ALREADY_ACCEPTED = (
@@ -19,9 +20,12 @@ def add_up(impact: PolicyImpact, resources: list[ResourceImpact]) -> None:
         impact.deleted_messages += resource.deleted_messages
         impact.deleted_bytes += resource.deleted_bytes
         impact.dead_lettered_messages += resource.dead_lettered_messages
+        impact.held_messages += resource.held_messages
         impact.expiring_queues += resource.expires
         impact.incomplete_resources += resource.is_incomplete
-    if impact.deleted_messages or impact.expiring_queues or impact.incomplete_resources:
+    loses_messages = impact.deleted_messages or impact.held_messages
+    strands_keys = any(resource.stranded_messages for resource in resources)
+    if loses_messages or strands_keys or impact.expiring_queues or impact.incomplete_resources:
         impact.may_delete_data = True
     ranked = sorted(resources, key=lambda one: (-one.deleted_messages, -one.dead_lettered_messages))
     impact.resources.extend(ranked[:RESOURCES_MAX])
@@ -39,14 +43,19 @@ def described_loss(impact: PolicyImpact, *, is_conditional: bool = False) -> str
     has_warning = any(text != ALREADY_ACCEPTED for text in impact.warnings)
     endangered = impact.dead_lettered_messages if has_warning else 0
     parts = []
+    is_seek = any(SEEK in resource.settings for resource in impact.resources)
     for verb, count, noun, suffix in (
-        ("delete", impact.deleted_messages, "message", ""),
+        ("skip" if is_seek else "delete", impact.deleted_messages, "message", ""),
         ("let", impact.expiring_queues, "unused queue", " expire"),
         ("dead-letter", endangered, "message", " that the target may not keep"),
     ):
         if count:
             action = f"would {verb}" if is_conditional else f"{verb}s"
             parts.append(f"{action} {bound}{_counted(count, noun)}{suffix}")
+    if count := impact.held_messages:
+        parts.append(f"may delete {_counted(count, 'message')} that consumers hold, if returned")
+    if count := sum(resource.stranded_messages for resource in impact.resources):
+        parts.append(f"may revive deleted keys among {_counted(count, 'compacted record')}")
     unreachable = impact.incomplete_resources - impact.unexamined_resources
     if unreachable > 0:
         parts.append(f"may delete data of {_counted(unreachable, 'unreachable resource')}")

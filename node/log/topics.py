@@ -225,8 +225,8 @@ class AdminTopics:
         request.validate_only = True
         await self.alter_topic(request, call)
         name = _managed_name(request.name)
-        topic, command, _ = self._alteration(name, _requested_topic_id(request), request)
-        return replace(topic, settings=command.settings)
+        topic, command, partitions = self._alteration(name, _requested_topic_id(request), request)
+        return replace(topic, settings=command.settings, partitions=partitions)
 
     async def _activate(self, topic: Topic, deadline: Deadline) -> None:
         command = t.ActivateTopic(topic_id=topic.topic_id)

@@ -46,6 +46,8 @@ from node.api.auth.source_recorder import SourceRecorder
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.channels import ChannelApi
+from node.api.consent.gate import ConsentGate
+from node.api.consent.removals import RemovalPreviews
 from node.api.context import RequestContext
 from node.api.destinations.calls import DestinationApi
 from node.api.exchanges.calls import RoutingApi
@@ -588,10 +590,11 @@ class Services:
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
         groups, share_groups, group_configs = self._new_group_apis()
-        queues = QueueApi(self._queues, admission, self._admin.ranking, self._admin.held_space)
+        policies, gate = self._new_policy_api()
+        queues = self._new_queue_api(gate)
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
-        admin = AdminApi(self._admin, admission, connections, self._barrier)
+        admin = AdminApi(self._admin, admission, connections, self._barrier, gate.check)
         disk = DiskAdmission(router, self._disk)
         routing = RoutingApi(self._routing, queues, admission, usage, disk)
         transactions = TransactionApi(
@@ -600,8 +603,7 @@ class Services:
         security = SecurityAdmin(access, usage, self.mqtt.sessions.users)
         security_api = SecurityApi(security, admission)
         schedules = self._new_schedule_api()
-        policies = self._new_policy_api()
-        mqtt_admin = self._new_mqtt_admin_api()
+        mqtt_admin = self._new_mqtt_admin_api(gate)
         virtual_hosts = self._new_virtual_host_api(connections)
         provisioned = routing, security_api, schedules, policies, mqtt_admin, virtual_hosts
         return BrokerApi(
@@ -718,7 +720,12 @@ class Services:
         self._timer = ScheduleTimer(self._cluster, router, service, rounds, counters, self._tasks)
         return ScheduleApi(service, self._admission, self._usage)
 
-    def _new_policy_api(self) -> PolicyApi:
+    def _new_queue_api(self, gate: ConsentGate) -> QueueApi:
+        admin = self._admin
+        return QueueApi(self._queues, self._admission, admin.ranking, admin.held_space, gate.check)
+
+    def _new_policy_api(self) -> tuple[PolicyApi, ConsentGate]:
+        """Also returns the check of consent, which uses the same previews."""
         router = self._router
         queues = self._queues
         spread = self._barrier.spread
@@ -727,16 +734,18 @@ class Services:
             router, self._objects, self._estimator, spread, tiering, self._wall_ms
         )
         PolicySweeper(self._cluster, self._access, self._tasks)
-        return PolicyApi(self._policies, queues, self._admin, self._admission)
+        removals = RemovalPreviews(self._access, self._admin, queues)
+        api = PolicyApi(self._policies, queues, self._admin, removals, self._admission)
+        return api, ConsentGate(self._admin, self._policies, queues, removals)
 
-    def _new_mqtt_admin_api(self) -> MqttAdminApi:
+    def _new_mqtt_admin_api(self, gate: ConsentGate) -> MqttAdminApi:
         router = self._router
         admin = self._admin
         sessions = SessionAdmin(router.catalog, self._queues, self.mqtt.sessions, self._wall_ms)
         mappings = MappingService(
             router, self._objects, admin.topics, admin.subscriptions, self._barrier
         )
-        return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission)
+        return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission, gate.check)
 
     def _new_virtual_host_api(self, connections: ConnectionApi) -> VirtualHostApi:
         spread = self._barrier.spread

@@ -32,7 +32,8 @@ async def test_alterations_during_an_upgrade(release: Releases) -> None:
         ):
             harmless = await run(1, line)
             assert (harmless.code, harmless.err) == (failures.OK, "")
-        limited = await run(1, limit)
+        assert (await run(1, limit)).code == failures.USAGE
+        limited = await run(1, f"{limit} --yes")
         assert limited.code == failures.OK
         assert "warning: this change deletes 7 messages" in limited.err
 

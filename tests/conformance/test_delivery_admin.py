@@ -34,8 +34,11 @@ def test_a_queue_goes_on_where_it_was_sent(run: Run) -> None:
         await work.set_up(records=5)
         async with work.consumer() as consumer:
             held = await consumer.getmany()
+            with pytest.raises(errors.FailedPrecondition, match="allow_data_loss is needed"):
+                await work.client.admin.seek(TOPIC, QUEUE, 2)
             for start, position in ((2, 2), ("earliest", 0), (Time(0), 0)):
-                assert await work.client.admin.seek(TOPIC, QUEUE, start) == {0: position}
+                moved = await work.client.admin.seek(TOPIC, QUEUE, start, allow_data_loss=True)
+                assert moved == {0: position}
                 held[0].ack()
                 with pytest.raises(errors.LeaseLost):
                     await held[0].settled()

@@ -12,6 +12,7 @@ import pytest
 
 import quorumq as library
 from node.cli.framework import failures
+from quorumq.v1.records_pb2 import Record
 from tests.integration.command import quorumq
 
 pytestmark = pytest.mark.longer
@@ -34,7 +35,7 @@ async def at_a_terminal(cluster, line, answer):
     return process.returncode, text.decode()
 
 
-async def test_a_person_is_asked_and_a_script_is_warned(single_node):
+async def test_a_person_is_asked_and_a_script_needs_yes(single_node):
     async def run(line):
         return await quorumq(single_node, *shlex.split(line))
 
@@ -66,10 +67,39 @@ async def test_a_person_is_asked_and_a_script_is_warned(single_node):
         assert await at_a_terminal(single_node, harmless, b"n\n") == (failures.OK, "")
 
         for line in compact, limit:
-            scripted = await run(f"{line} -o json")
+            refused = await run(line)
+            assert refused.code == failures.USAGE
+            assert "this change deletes 2 messages" in refused.err
+            scripted = await run(f"{line} --yes -o json")
             assert scripted.json
             assert "warning: this change deletes 2 messages" in scripted.err
         assert await is_compacted()
+
+
+async def test_a_seek_and_a_purge_say_how_many(single_node):
+    async def run(line):
+        return await quorumq(single_node, *shlex.split(line))
+
+    async with library.connect(single_node.servers) as client:
+        await client.routing.declare_queue("counted")
+        for delay_ms in (0, 0, 600_000):
+            record = Record(value=b"job", subject="counted", delay_ms=delay_ms)
+            await client.routing.publish_many("", [record])
+        refused = await run("subscription seek counted queue latest")
+        assert refused.code == failures.USAGE
+        assert "this seek skips 3 messages" in refused.err
+        for line in (
+            "queue delete counted",
+            "topic delete counted",
+            "topic purge counted",
+            "subscription delete counted queue",
+        ):
+            code, text = await at_a_terminal(single_node, line, b"n\n")
+            assert code != failures.OK
+            assert "This deletes 3 messages" in text
+        code, text = await at_a_terminal(single_node, "queue purge counted", b"y\n")
+        assert (code, "This deletes 3 messages" in text) == (failures.OK, True)
+        assert (await client.routing.get_queue("counted")).account.waiting == 0
 
 
 async def test_a_new_selector_says_that_accepted_messages_stay(single_node):

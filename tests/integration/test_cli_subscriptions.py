@@ -54,7 +54,9 @@ async def test_a_subscription_from_its_creation_to_its_end(
         ("s", 0),
     ]
     seek = ("subscription", "seek", topic)
-    moved = (await quorumq(cluster, "-o", "json", *seek, "q", "2", "--partition", "1")).json
+    moved = (
+        await quorumq(cluster, "-o", "json", *seek, "q", "2", "--partition", "1", "--yes")
+    ).json
     assert moved == [{"partition": 1, "position": 2}]
     assert (await quorumq(cluster, *seek, "s", "earliest")).code == failures.OK
     beyond = await quorumq(cluster, *seek, "q", "4")

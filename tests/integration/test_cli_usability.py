@@ -139,7 +139,9 @@ async def test_a_topic_is_compacted_and_gets_more_partitions(cluster, client):
     lines = b"ada=1\nbob=1\nada=2\n"
     await quorumq(cluster, "produce", "profiles", "--key-separator", "=", given=lines)
     await quorumq(cluster, "produce", "profiles", "--tombstones", given=b"bob\r\n")
-    altered = await quorumq(cluster, "topic", "alter", "profiles", "--compaction", "-o", "json")
+    altered = await quorumq(
+        cluster, "topic", "alter", "profiles", "--compaction", "--yes", "-o", "json"
+    )
     assert altered.json["compaction"] is True
     assert "retention still deletes" in altered.err
 
@@ -152,7 +154,7 @@ async def test_a_topic_is_compacted_and_gets_more_partitions(cluster, client):
     ]
     assert kept == [(2, b"ada", b"2"), (3, b"bob", None)]
     altered = await quorumq(
-        cluster, "topic", "alter", "profiles", "--partitions", "2", "-o", "json"
+        cluster, "topic", "alter", "profiles", "--partitions", "2", "--yes", "-o", "json"
     )
     assert altered.json["partitions"] == 2
     assert "compaction works per partition" in altered.err

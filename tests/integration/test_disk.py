@@ -51,7 +51,7 @@ async def test_the_disk_follows_live_data(topic: str, node_count: int) -> None:
             await fill(producer, WRITTEN_BYTES)
             used = {node_id: disk_use(node.data_dir) for node_id, node in cluster.nodes.items()}
             assert min(used.values()) > WRITTEN_BYTES
-            await client.admin.alter_topic(topic, retention_bytes=KEPT_BYTES)
+            await client.admin.alter_topic(topic, retention_bytes=KEPT_BYTES, allow_data_loss=True)
 
             async def too_much() -> dict[int, int]:
                 kept, _ = await live(client, topic)
@@ -127,7 +127,7 @@ async def test_a_full_disk_is_freed_by_a_shorter_retention(tmp_path: Path, topic
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await produce_on()
             assert dict(caught.value.trailing_metadata())["quorumq-reason"] == "DISK_FULL"
-            await client.admin.alter_topic(topic, retention_bytes=100 << 20)
+            await client.admin.alter_topic(topic, retention_bytes=100 << 20, allow_data_loss=True)
 
             async def is_full() -> bool:
                 return (await nodes(client))[1].disk_free_bytes < 160 << 20

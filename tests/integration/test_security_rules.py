@@ -134,6 +134,7 @@ RULES = {
     "ListPolicies": (EVERYONE, {}),
     "GetEffectiveSettings": (DESCRIBE_QUEUE, QUEUE),
     "PreviewAlteration": (ADMIN_QUEUE, {"subscription": NAMED_QUEUE}),
+    "PreviewRemoval": (ADMIN_QUEUE, {"purge": QUEUE}),
     "CreateMirror": (ADMIN_CLUSTER, {}),
     "GetMirror": (DESCRIBE_CLUSTER, {"name": "unknown"}),
     "ListMirrors": (DESCRIBE_CLUSTER, {}),

@@ -28,7 +28,8 @@ async def test_only_the_remaining_records_are_read_and_consumed(libraries, obser
         await library.create_topic(tombstone_retention_ms=3_600_000)
         sent = [{"key": key, "value": value} for key, value in SENT]
         await library.produce(sent, linger_ms=200)
-        await library.admin("alter_topic", config=TopicConfig(compaction=True, compaction_lag_ms=1))
+        compacting = TopicConfig(compaction=True, compaction_lag_ms=1)
+        await library.admin("alter_topic", config=compacting, allow_data_loss=True)
         config = (await observer.admin.describe_topic(library.topic)).topic.config
         assert (config.compaction_lag_ms, config.tombstone_retention_ms) == (1, 3_600_000)
 

@@ -67,7 +67,7 @@ async def test_a_seek_revokes_and_restarts_the_partition(library, observer):
     await fill_stream(library, numbered(5))
     consumer = await library.consumer()
     records = [await receive(consumer) for _ in range(4)]
-    await observer.admin.seek(library.topic, SUBSCRIPTION, 1)
+    await observer.admin.seek(library.topic, SUBSCRIPTION, 1, allow_data_loss=True)
     await next_event(consumer, "revoked")
     with fails("LeaseLost"):
         await settle(consumer, records[0])

@@ -2053,13 +2053,14 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x16SETTING_SOURCE_DEFAULT\x10\x01\x12\x16\n" +
 	"\x12SETTING_SOURCE_OWN\x10\x02\x12\x19\n" +
 	"\x15SETTING_SOURCE_POLICY\x10\x03\x12\"\n" +
-	"\x1eSETTING_SOURCE_OPERATOR_POLICY\x10\x042\xcc\x03\n" +
+	"\x1eSETTING_SOURCE_OPERATOR_POLICY\x10\x042\xa5\x04\n" +
 	"\rPolicyService\x12H\n" +
 	"\tSetPolicy\x12\x1c.quorumq.v1.SetPolicyRequest\x1a\x1d.quorumq.v1.SetPolicyResponse\x12Q\n" +
 	"\fDeletePolicy\x12\x1f.quorumq.v1.DeletePolicyRequest\x1a .quorumq.v1.DeletePolicyResponse\x12Q\n" +
 	"\fListPolicies\x12\x1f.quorumq.v1.ListPoliciesRequest\x1a .quorumq.v1.ListPoliciesResponse\x12i\n" +
 	"\x14GetEffectiveSettings\x12'.quorumq.v1.GetEffectiveSettingsRequest\x1a(.quorumq.v1.GetEffectiveSettingsResponse\x12`\n" +
-	"\x11PreviewAlteration\x12$.quorumq.v1.PreviewAlterationRequest\x1a%.quorumq.v1.PreviewAlterationResponseB\x8f\x01\n" +
+	"\x11PreviewAlteration\x12$.quorumq.v1.PreviewAlterationRequest\x1a%.quorumq.v1.PreviewAlterationResponse\x12W\n" +
+	"\x0ePreviewRemoval\x12!.quorumq.v1.PreviewRemovalRequest\x1a\".quorumq.v1.PreviewRemovalResponseB\x8f\x01\n" +
 	"\x0ecom.quorumq.v1B\rPoliciesProtoP\x01Z%quorumq.io/client/quorumqv1;quorumqv1\xa2\x02\x03QXX\xaa\x02\n" +
 	"Quorumq.V1\xca\x02\n" +
 	"Quorumq\\V1\xe2\x02\x16Quorumq\\V1\\GPBMetadata\xea\x02\vQuorumq::V1b\x06proto3"
@@ -2154,13 +2155,15 @@ var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	12, // 33: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
 	14, // 34: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
 	16, // 35: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
-	9,  // 36: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	11, // 37: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	13, // 38: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	15, // 39: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	17, // 40: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
-	36, // [36:41] is the sub-list for method output_type
-	31, // [31:36] is the sub-list for method input_type
+	18, // 36: quorumq.v1.PolicyService.PreviewRemoval:input_type -> quorumq.v1.PreviewRemovalRequest
+	9,  // 37: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	11, // 38: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	13, // 39: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	15, // 40: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	17, // 41: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
+	19, // 42: quorumq.v1.PolicyService.PreviewRemoval:output_type -> quorumq.v1.PreviewRemovalResponse
+	37, // [37:43] is the sub-list for method output_type
+	31, // [31:37] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name

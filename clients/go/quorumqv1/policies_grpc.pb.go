@@ -24,6 +24,7 @@ const (
 	PolicyService_ListPolicies_FullMethodName         = "/quorumq.v1.PolicyService/ListPolicies"
 	PolicyService_GetEffectiveSettings_FullMethodName = "/quorumq.v1.PolicyService/GetEffectiveSettings"
 	PolicyService_PreviewAlteration_FullMethodName    = "/quorumq.v1.PolicyService/PreviewAlteration"
+	PolicyService_PreviewRemoval_FullMethodName       = "/quorumq.v1.PolicyService/PreviewRemoval"
 )
 
 // PolicyServiceClient is the client API for PolicyService service.
@@ -35,6 +36,7 @@ type PolicyServiceClient interface {
 	ListPolicies(ctx context.Context, in *ListPoliciesRequest, opts ...grpc.CallOption) (*ListPoliciesResponse, error)
 	GetEffectiveSettings(ctx context.Context, in *GetEffectiveSettingsRequest, opts ...grpc.CallOption) (*GetEffectiveSettingsResponse, error)
 	PreviewAlteration(ctx context.Context, in *PreviewAlterationRequest, opts ...grpc.CallOption) (*PreviewAlterationResponse, error)
+	PreviewRemoval(ctx context.Context, in *PreviewRemovalRequest, opts ...grpc.CallOption) (*PreviewRemovalResponse, error)
 }
 
 type policyServiceClient struct {
@@ -95,6 +97,16 @@ func (c *policyServiceClient) PreviewAlteration(ctx context.Context, in *Preview
 	return out, nil
 }
 
+func (c *policyServiceClient) PreviewRemoval(ctx context.Context, in *PreviewRemovalRequest, opts ...grpc.CallOption) (*PreviewRemovalResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PreviewRemovalResponse)
+	err := c.cc.Invoke(ctx, PolicyService_PreviewRemoval_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PolicyServiceServer is the server API for PolicyService service.
 // All implementations must embed UnimplementedPolicyServiceServer
 // for forward compatibility.
@@ -104,6 +116,7 @@ type PolicyServiceServer interface {
 	ListPolicies(context.Context, *ListPoliciesRequest) (*ListPoliciesResponse, error)
 	GetEffectiveSettings(context.Context, *GetEffectiveSettingsRequest) (*GetEffectiveSettingsResponse, error)
 	PreviewAlteration(context.Context, *PreviewAlterationRequest) (*PreviewAlterationResponse, error)
+	PreviewRemoval(context.Context, *PreviewRemovalRequest) (*PreviewRemovalResponse, error)
 	mustEmbedUnimplementedPolicyServiceServer()
 }
 
@@ -128,6 +141,9 @@ func (UnimplementedPolicyServiceServer) GetEffectiveSettings(context.Context, *G
 }
 func (UnimplementedPolicyServiceServer) PreviewAlteration(context.Context, *PreviewAlterationRequest) (*PreviewAlterationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PreviewAlteration not implemented")
+}
+func (UnimplementedPolicyServiceServer) PreviewRemoval(context.Context, *PreviewRemovalRequest) (*PreviewRemovalResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PreviewRemoval not implemented")
 }
 func (UnimplementedPolicyServiceServer) mustEmbedUnimplementedPolicyServiceServer() {}
 func (UnimplementedPolicyServiceServer) testEmbeddedByValue()                       {}
@@ -240,6 +256,24 @@ func _PolicyService_PreviewAlteration_Handler(srv interface{}, ctx context.Conte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PolicyService_PreviewRemoval_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PreviewRemovalRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PolicyServiceServer).PreviewRemoval(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PolicyService_PreviewRemoval_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PolicyServiceServer).PreviewRemoval(ctx, req.(*PreviewRemovalRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // PolicyService_ServiceDesc is the grpc.ServiceDesc for PolicyService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -266,6 +300,10 @@ var PolicyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PreviewAlteration",
 			Handler:    _PolicyService_PreviewAlteration_Handler,
+		},
+		{
+			MethodName: "PreviewRemoval",
+			Handler:    _PolicyService_PreviewRemoval_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -156,18 +156,28 @@ class Admin(ServiceCalls):
         return response.topic
 
     async def alter_topic(
-        self, /, name: str, *, reset: Sequence[str] = (), **settings: int | timedelta | str
+        self,
+        /,
+        name: str,
+        *,
+        reset: Sequence[str] = (),
+        allow_data_loss: bool = False,
+        **settings: int | timedelta | str,
     ) -> pb.AlterTopicResponse:
         """Changes the given settings of a topic, and restores the defaults of those in `reset`.
 
         The settings are those of `create_topic`. Raising `partitions` adds partitions, and
         placement="dedicated" moves the topic out of its shared Raft group.
+
+        A change that would delete records, or add partitions to a compacted topic that has some,
+        raises FailedPrecondition unless `allow_data_loss` is set.
         """
         check_not_text("reset", reset)
         request = pb.AlterTopicRequest(
             name=name,
             config=config_message(pb.TopicConfig, settings),
             update_mask=FieldMask(paths=[*settings, *reset]),
+            allow_data_loss=allow_data_loss,
         )
         return await self._call(methods.ALTER_TOPIC, request)
 
@@ -368,12 +378,14 @@ class Admin(ServiceCalls):
         name: str,
         *,
         reset: Sequence[str] = (),
+        allow_data_loss: bool = False,
         **settings: int | timedelta | str,
     ) -> pb.SubscriptionInfo:
         """Changes the given settings, and restores the defaults of those in `reset`.
 
         The settings are those of `create_subscription`, except that `kind`, `ordered_by_key` and
-        `message_groups` cannot change.
+        `message_groups` cannot change. A change that would delete or skip records raises
+        FailedPrecondition unless `allow_data_loss` is set.
         """
         check_not_text("reset", reset)
         request = pb.AlterSubscriptionRequest(
@@ -381,6 +393,7 @@ class Admin(ServiceCalls):
             name=name,
             config=config_message(pb.SubscriptionConfig, settings),
             update_mask=FieldMask(paths=[*settings, *reset]),
+            allow_data_loss=allow_data_loss,
         )
         return (await self._call(methods.ALTER_SUBSCRIPTION, request)).subscription
 
@@ -433,14 +446,23 @@ class Admin(ServiceCalls):
         await self._call(methods.DELETE_CONSUMER_GROUP, pb.DeleteConsumerGroupRequest(name=name))
 
     async def seek(
-        self, topic: str, subscription: str, start: Start | Mapping[int, Start]
+        self,
+        topic: str,
+        subscription: str,
+        start: Start | Mapping[int, Start],
+        *,
+        allow_data_loss: bool = False,
     ) -> dict[int, int]:
         """Moves a subscription to replay or skip records, and returns its offsets by partition.
 
         `start` is "earliest", "latest", an offset or a `Time`. A mapping from partitions to these
         moves only those partitions. Consumers lose the records that they hold.
+
+        An offset or a time that would skip unconsumed records raises FailedPrecondition unless
+        `allow_data_loss` is set.
         """
         request = pb.SeekRequest(topic=topic, subscription=subscription)
+        request.allow_data_loss = allow_data_loss
         if isinstance(start, Mapping):
             for partition, its_start in start.items():
                 request.partitions.add(partition=partition, start=start_position(its_start))

@@ -223,6 +223,7 @@ GET_EFFECTIVE_SETTINGS = _repeatable(
 PREVIEW_ALTERATION = _repeatable(
     policies.PreviewAlterationRequest, policies.PreviewAlterationResponse
 )
+PREVIEW_REMOVAL = _repeatable(policies.PreviewRemovalRequest, policies.PreviewRemovalResponse)
 
 CREATE_MIRROR = _repeatable(mirrors.CreateMirrorRequest, mirrors.CreateMirrorResponse)
 GET_MIRROR = _repeatable(mirrors.GetMirrorRequest, mirrors.GetMirrorResponse)

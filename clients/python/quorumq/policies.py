@@ -57,6 +57,7 @@ class Policies(ServiceCalls):
         ignored_keys_json: str = "",
         validate_only: bool = False,
         allow_data_loss: bool = False,
+        consent: bytes = b"",
         **settings: int | timedelta | str | None,
     ) -> pb.SetPolicyResponse:
         """Creates or replaces a policy.
@@ -71,6 +72,7 @@ class Policies(ServiceCalls):
             matching: The rule by which the policy skips types of queues; see PolicyMatching.
             ignored_keys_json: Keys of a RabbitMQ policy to store, although they have no effect.
             validate_only: Whether to change nothing, and only report the `impact`.
+            consent: The `impact.consent` of such a call, which allows the loss that it reported.
             **settings: Fields of PolicySettings, as in `length_max=10, overflow="reject-publish"`.
         """
         if apply_to not in POLICY_TARGETS:
@@ -90,15 +92,23 @@ class Policies(ServiceCalls):
             matching=POLICY_MATCHINGS[matching] if matching else None,
         )
         return await self.put_policy(
-            policy, validate_only=validate_only, allow_data_loss=allow_data_loss
+            policy, validate_only=validate_only, allow_data_loss=allow_data_loss, consent=consent
         )
 
     async def put_policy(
-        self, policy: pb.Policy, *, validate_only: bool = False, allow_data_loss: bool = False
+        self,
+        policy: pb.Policy,
+        *,
+        validate_only: bool = False,
+        allow_data_loss: bool = False,
+        consent: bytes = b"",
     ) -> pb.SetPolicyResponse:
         """Works like `set_policy` for a Policy message, such as one from `list_policies`."""
         request = pb.SetPolicyRequest(
-            policy=policy, validate_only=validate_only, allow_data_loss=allow_data_loss
+            policy=policy,
+            validate_only=validate_only,
+            allow_data_loss=allow_data_loss,
+            consent=consent,
         )
         return await self._call(methods.SET_POLICY, request)
 
@@ -110,6 +120,7 @@ class Policies(ServiceCalls):
         is_operator: bool = False,
         validate_only: bool = False,
         allow_data_loss: bool = False,
+        consent: bytes = b"",
     ) -> pb.DeletePolicyResponse:
         """Deletes a policy.
 
@@ -122,6 +133,7 @@ class Policies(ServiceCalls):
             is_operator=is_operator,
             validate_only=validate_only,
             allow_data_loss=allow_data_loss,
+            consent=consent,
         )
         return await self._call(methods.DELETE_POLICY, request)
 

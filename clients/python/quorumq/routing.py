@@ -148,6 +148,7 @@ class Routing(ServiceCalls):
         replication_factor: int | None = None,
         placement: Literal["shared", "dedicated"] | None = None,
         prefers_shared: bool = False,
+        allow_data_loss: bool = False,
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
         """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
@@ -160,6 +161,8 @@ class Routing(ServiceCalls):
             partitions, replication_factor, placement: Settings of the topic that stores the queue.
             prefers_shared: Whether to use shared placement where possible, unless `placement` or a
                 policy decides.
+            allow_data_loss: Whether `policy` may delete messages of an existing queue. Otherwise
+                that raises FailedPrecondition.
             **settings: Fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
         """
         if placement is not None:
@@ -177,6 +180,7 @@ class Routing(ServiceCalls):
             replication_factor=replication_factor,
             shared=None if placement is None else placement == "shared",
             prefers_shared=prefers_shared,
+            allow_data_loss=allow_data_loss,
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:

@@ -30,7 +30,7 @@ export const adminHandlers: Handlers = {
     return toJson(proto.TopicInfoSchema, await admin(command).createTopic(command.topic, topicConfig(command)));
   },
   async "admin.alter_topic"(command: Command) {
-    await admin(command).alterTopic(command.topic, topicConfig(command));
+    await admin(command).alterTopic(command.topic, topicConfig(command), command);
   },
   async "admin.describe_topic"(command: Command) {
     return toJson(proto.DescribeTopicResponseSchema, await admin(command).describeTopic(command.topic, command));

@@ -30,6 +30,7 @@ export interface Command {
   topic: string;
   subscription: string;
   config: JsonValue;
+  allowDataLoss?: boolean;
   request: JsonValue;
   start?: JsonStart;
   starts?: Record<string, JsonStart>;

@@ -18,6 +18,12 @@ import type { CallOptions } from "./options.js";
 import { type Start, startPosition } from "./start.js";
 import type { Cluster } from "./transport/cluster.js";
 
+/** The options of a change that may remove records. */
+export interface ChangeOptions extends CallOptions {
+  /** Proceed even if that deletes or skips records. Otherwise such a change fails with OPERATION_CONFLICT. */
+  allowDataLoss?: boolean;
+}
+
 /** The settings of a topic, as in `TopicConfig` of admin.proto. */
 export type TopicSettings = Settings<TopicConfig>;
 
@@ -50,10 +56,10 @@ export class Admin {
     return required(topic);
   }
 
-  /** Changes the given settings of a topic. */
-  async alterTopic(name: string, settings: TopicSettings, options: CallOptions = {}): Promise<TopicInfo> {
-    const config = toConfig(TopicConfigSchema, settings);
-    return required((await this.#cluster.call(rpc.alterTopic, { name, config }, options)).topic);
+  /** Changes the given settings of a topic. A change that deletes records needs `allowDataLoss`. */
+  async alterTopic(name: string, settings: TopicSettings, options: ChangeOptions = {}): Promise<TopicInfo> {
+    const request = { name, config: toConfig(TopicConfigSchema, settings), allowDataLoss: options.allowDataLoss };
+    return required((await this.#cluster.call(rpc.alterTopic, request, options)).topic);
   }
 
   /** Returns a topic's settings, and the offsets and replicas of its partitions. */
@@ -86,14 +92,14 @@ export class Admin {
     return required((await this.#cluster.call(rpc.createSubscription, request, options)).subscription);
   }
 
-  /** Changes the given settings of a subscription. */
+  /** Changes the given settings of a subscription. A change that deletes or skips records needs `allowDataLoss`. */
   async alterSubscription(
     topic: string,
     name: string,
     settings: SubscriptionSettings,
-    options: CallOptions = {},
+    options: ChangeOptions = {},
   ): Promise<SubscriptionInfo> {
-    const request = { topic, name, config: subscriptionConfig(settings) };
+    const request = { topic, name, config: subscriptionConfig(settings), allowDataLoss: options.allowDataLoss };
     return required((await this.#cluster.call(rpc.alterSubscription, request, options)).subscription);
   }
 
@@ -113,9 +119,9 @@ export class Admin {
     await this.#cluster.call(rpc.deleteSubscription, { topic, name }, { ...options, once: true });
   }
 
-  /** Moves a subscription to `start` in all partitions. */
-  async seek(topic: string, subscription: string, start: Start, options: CallOptions = {}): Promise<void> {
-    const request = { topic, subscription, start: startPosition(start) };
+  /** Moves a subscription to `start` in all partitions. An offset or a time that skips records needs `allowDataLoss`. */
+  async seek(topic: string, subscription: string, start: Start, options: ChangeOptions = {}): Promise<void> {
+    const request = { topic, subscription, start: startPosition(start), allowDataLoss: options.allowDataLoss };
     await this.#cluster.call(rpc.seek, request, { ...options, once: true });
   }
 

@@ -1,6 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
-export type { Admin, SubscriptionSettings, TopicSettings } from "./admin.js";
+export type { Admin, ChangeOptions, SubscriptionSettings, TopicSettings } from "./admin.js";
 export { type Client, connect } from "./client.js";
 export type { Consumer, RunOptions } from "./consumer/consumer.js";
 export type { Handler, HandlerContext } from "./consumer/handling.js";

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from node.api.access import dead_letter_rights
-from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.admission import AS_REFUSALS, Admission, Q, R, Serve
 from node.api.access.authors import authorship_of
 from node.api.access.rules import (
     ADMIN_CLUSTER,
@@ -27,6 +27,7 @@ from node.api.access.rules import (
     IMPORT_ALL,
     READ_TOPIC,
     AccessRule,
+    Rule,
     denied,
 )
 from node.api.access.trace_access import redact, trace_rule
@@ -34,6 +35,7 @@ from node.api.admin.connections.calls import ConnectionApi
 from node.api.admin.redrives import sources_of
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.api.redis_streams.keys import StreamKeysApi
 from node.api.topics.definitions import DefinitionsApi
@@ -61,7 +63,9 @@ class AdminApi:
         admission: Admission,
         connections: ConnectionApi,
         barrier: TopologyBarrier,
+        require_consent: RequireConsent,
     ) -> None:
+        self._require_consent = require_consent
         self._admission = admission
         self._catalog = admission.catalog
         self._catch_up = service.topology.catch_up
@@ -78,14 +82,19 @@ class AdminApi:
         self._add_cluster_calls(service, admission)
         self._add_monitoring_calls(service, admission)
 
+    def _guarded(self, serve: Serve[Q, R]) -> Serve[Q, R]:
+        return guarded(self._require_consent, serve)
+
     def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
         query = admission.query
         change = admission.change
         topics = service.topics
         partitions = service.partitions
         self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
-        self.alter_topic = change("AlterTopic", topics.alter_topic, *ALTER_TOPIC_RULES)
-        self.delete_topic = change("DeleteTopic", topics.delete_topic, DELETE_TOPIC)
+        self.alter_topic = change(
+            "AlterTopic", self._guarded(topics.alter_topic), *ALTER_TOPIC_RULES
+        )
+        self.delete_topic = change("DeleteTopic", self._guarded(topics.delete_topic), DELETE_TOPIC)
         self.describe_topic = query(
             "DescribeTopic",
             partial(self._describe_topic, service),
@@ -123,10 +132,14 @@ class AdminApi:
             _DEAD_LETTER_TARGET,
         )
         self.alter_subscription = change(
-            "AlterSubscription", subscriptions.alter_subscription, *ALTER_SUBSCRIPTION_RULES
+            "AlterSubscription",
+            self._guarded(subscriptions.alter_subscription),
+            *ALTER_SUBSCRIPTION_RULES,
         )
         self.delete_subscription = change(
-            "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
+            "DeleteSubscription",
+            self._guarded(subscriptions.delete_subscription),
+            _DEFINE_SUBSCRIPTION,
         )
         self.describe_subscription = query(
             "DescribeSubscription",
@@ -143,10 +156,10 @@ class AdminApi:
         self.list_sessions = query("ListSessions", consumers.list_sessions, DESCRIBE_SUBSCRIPTION)
         self.kick_session = change("KickSession", consumers.kick_session, _ADMIN_SUBSCRIPTION)
         self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
-        self.purge = change("Purge", partial(_purge, service), _ADMIN_SUBSCRIPTION)
+        self.purge = change("Purge", self._guarded(partial(_purge, service)), _ADMIN_SUBSCRIPTION)
         self.browse_records = admission.download("BrowseRecords", records.browse_records, CONSUME)
         self.cancel_records = change(
-            "CancelRecords", partial(_cancel_records, service), _ADMIN_SUBSCRIPTION
+            "CancelRecords", self._guarded(partial(_cancel_records, service)), _ADMIN_SUBSCRIPTION
         )
         # `redrive` adds a last rule, which depends on the request, and so builds the call.
         self._redrive_with_rule = partial(
@@ -180,7 +193,9 @@ class AdminApi:
         )
         # The coordinator checks the rights, and audits the deletion.
         self.delete_consumer_group = query(
-            "DeleteConsumerGroup", partial(delete_consumer_group, groups.groups), AUTHENTICATED
+            "DeleteConsumerGroup",
+            self._guarded(partial(delete_consumer_group, groups.groups)),
+            AUTHENTICATED,
         )
         self.get_statistics = query(
             "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
@@ -360,3 +375,18 @@ def _alter_topic_rule(
 # The preview of a change needs the same rights as the change.
 ALTER_TOPIC_RULES = AccessRule(None, "name"), _alter_topic_rule
 ALTER_SUBSCRIPTION_RULES = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
+REMOVAL_RULES: dict[str, tuple[Rule, ...]] = {  # by the fields of PreviewRemovalRequest
+    "seek": (_ADMIN_SUBSCRIPTION,),
+    "purge": (_ADMIN_SUBSCRIPTION,),
+    "cancel_records": (_ADMIN_SUBSCRIPTION,),
+    "delete_topic": (DELETE_TOPIC,),
+    "delete_subscription": (_DEFINE_SUBSCRIPTION,),
+    "delete_records": (_DELETE_RECORDS,),
+    "delete_consumer_group": (AUTHENTICATED,),  # It counts only what the caller may describe.
+    "redrive": (
+        AccessRule(None, "dead_letter_topic"),
+        AccessRule(None, "selection.dead_letter_topic"),
+        AccessRule(None, "source_topic"),
+        _redrive_topic_rule,
+    ),
+}

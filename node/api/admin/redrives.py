@@ -11,18 +11,24 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from cluster import features
 from cluster.controller import commands as c
-from cluster.controller.model import (
-    OperationKind,
-)
+from cluster.controller.model import Operation, OperationKind, OperationState
 from node.api.admin.dead_letter_summary import DeadLetterSummaries
 from node.api.admin.operations import AdminOperations
 from node.api.admin.scans import OFFSET_MAX
+from node.base.background.timing import RETRY_S, poll_until
+from node.base.consent import counted_ends, parsed
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, check_within
 from node.base.rpc.field_masks import refuse_unknown_fields
 from node.base.work.pace import paced
-from node.delivery.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments, is_move
+from node.delivery.dead_letters.selection import (
+    SELECTED_RECORDS_MAX,
+    encode_arguments,
+    has_other_subscriptions,
+    is_move,
+)
 from node.delivery.dead_letters.targets import TargetFinder
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.store.metadata.catalog import TopicCatalog
@@ -63,6 +69,12 @@ class AdminRedrives:
         resolved = pb.RedriveRequest()  # the request with full names, as the operation stores it
         resolved.CopyFrom(request)
         resolved.dead_letter_topic = topic.name
+        if counted_ends(request.consent, topic.topic_id) is not None:
+            shown = parsed(request.consent).resources[topic.topic_id]
+            if not (shown.messages or shown.is_incomplete):
+                raise RequestRefused("RECORD_NOT_FOUND", "the preview has found no dead letter")
+            if not shown.is_incomplete:  # The leaders of older releases ignore the offsets.
+                resolved.max_records = min(shown.messages, request.max_records or shown.messages)
         if request.source_topic:
             resolved.source_topic = full_name(request.source_topic)
         elif request.source_subscription:
@@ -85,6 +97,25 @@ class AdminRedrives:
             steps_total=steps_total,
         )
         return pb.RedriveResponse(operation=await self.operations.start(start, deadline))
+
+    async def count(self, dry_run: pb.RedriveRequest, call: Call, authorship: bytes) -> int | None:
+        """Returns the result of a dry run, or None if it has none in half of the call's time."""
+        within = Deadline.of(call).half()
+        operation_id = (await self.start(dry_run, call, authorship)).operation.operation_id
+        catalog = self.access.catalog
+
+        def ended() -> Operation | None:
+            row = catalog.operation(operation_id)
+            return row if row and row.state != OperationState.RUNNING else None
+
+        await poll_until(lambda: ended() is not None, RETRY_S, within)
+        if (operation := ended()) is None:
+            cancel = pb.CancelOperationRequest(operation_id=operation_id)
+            await self.operations.cancel_operation(cancel, call)
+            return None
+        found_none = operation.reason == "RECORD_NOT_FOUND"
+        is_counted = found_none or operation.state == OperationState.SUCCEEDED
+        return operation.steps_done if is_counted else None
 
     async def _require_source(self, request: pb.RedriveRequest, deadline: Deadline) -> None:
         """Raises RequestRefused if the request names a source that does not exist."""
@@ -132,6 +163,8 @@ class AdminRedrives:
             return 0
         queue = await self._queue(topic.name, wanted.subscription, deadline)
         self._refuse_concurrent_redrive(topic)
+        if not wanted.dry_run and has_other_subscriptions(self.access.catalog, topic.number):
+            await self.router.ensure_cluster_version(features.CONSENT)
         count = await self._count_unsettled(topic, queue, deadline)
         return min(count, wanted.max_records or count)
 

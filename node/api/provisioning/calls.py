@@ -30,6 +30,7 @@ from node.api.provisioning.listing import SQS_ATTRIBUTE, ResourceListing
 from node.api.provisioning.preview import CallPreview
 from node.api.provisioning.trial import CallTrial, effects_rule
 from node.api.queues.calls import Queue, QueueApi, QueueChange, QueueSpec
+from node.base.consent import refuse_data_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
@@ -164,9 +165,11 @@ class ProvisioningApi:
             alteration.validate_only = True
             with ignoring(*tolerated):
                 await self._topics.alter_topic(alteration, context)
-        if not request.validate_only:
-            return current, None
-        return current, await self._preview.of_resource(request, context)
+        if request.validate_only:
+            return current, await self._preview.of_resource(request, context)
+        if not request.allow_data_loss:
+            refuse_data_loss(await self._preview.of_resource(request, context), "this change")
+        return current, None
 
     def _find(self, wanted: pb.Resource, context: RequestContext) -> pb.Resource | None:
         """Returns the existing resource with the wanted name, or None. Raises RequestRefused if a
@@ -241,6 +244,7 @@ class ProvisioningApi:
             topic_id=None if current.subscription else current.id,
             config=wanted.storage,
             update_mask=FieldMask(paths=rules.storage_changes(current, wanted)),
+            allow_data_loss=True,  # `_check` has asked for consent to the whole change.
         )
 
     async def _set_kafka_configs(self, wanted: pb.Resource, context: RequestContext) -> None:
@@ -281,6 +285,7 @@ class ProvisioningApi:
                 subscription_id=current.id,
                 config=wanted.delivery,
                 update_mask=FieldMask(paths=fields),
+                allow_data_loss=True,
             )
             await self._admin.alter_subscription(request, context)
 

@@ -50,7 +50,7 @@ class CallPreview:
             except RequestRefused:  # A refused call changes nothing.
                 if request.fails_if_refused:
                     raise
-        report = (await plan.estimate()).report
+        report = (await plan.estimate(counts_own_settings=True)).report
         response = pb.PreviewCallsResponse(impact=report.concluded(), routes=report.routes)
         for key, resource in report.affected().items():
             response.resources.add(impact=resource, is_endangered=key in report.endangered)
@@ -61,8 +61,7 @@ class CallPreview:
     ) -> PolicyImpact:
         plan = _Plan(self.policies, context, Deadline(Deadline.of(context).left_s() / 2))
         plan.put_resource(request.resource)
-        estimate = await plan.estimate(counts_own_settings=request.counts_own_settings)
-        return estimate.report.concluded()
+        return (await plan.estimate(counts_own_settings=True)).report.concluded()
 
 
 async def impact_of_row(
@@ -72,6 +71,15 @@ async def impact_of_row(
     plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
     plan.put_row(altered)
     return (await plan.estimate(counts_own_settings=True)).report.concluded()
+
+
+async def impact_of_declaration(
+    policies: PolicyService, request: DeclareQueueRequest, context: RequestContext
+) -> PolicyImpact:
+    """Estimates what an existing queue loses if it gets the request's own policy."""
+    plan = _Plan(policies, context, Deadline(Deadline.of(context).left_s() / 2))
+    await plan.add(pb.PlannedCall(declare_queue=request))
+    return (await plan.estimate()).report.concluded()
 
 
 class _Plan:
@@ -162,7 +170,8 @@ class _Plan:
         key = rules.key_of(wanted)
         queue = self._present_queues.get(key) if wanted.queue else None
         if not wanted.subscription or (queue and queue.owns_topic):
-            catalog.put(replace(topic, settings=storage))
+            partitions = max(topic.partitions, wanted.storage.partitions)
+            catalog.put(replace(topic, settings=storage, partitions=partitions))
         if not wanted.subscription:
             return
         if row is None:

@@ -16,6 +16,7 @@ from node.api.access.rules import require
 from node.api.admin.held_space import HeldSpace
 from node.api.admin.ranking import Ranking
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.guard import RequireConsent
 from node.api.context import RequestContext
 from node.api.queues.listing import QueueListing
 from node.api.queues.named_queues import NamedQueueApi
@@ -44,9 +45,14 @@ class QueueApi(NamedQueueApi):
     """
 
     def __init__(
-        self, service: NamedQueues, admission: Admission, ranking: Ranking, held_space: HeldSpace
+        self,
+        service: NamedQueues,
+        admission: Admission,
+        ranking: Ranking,
+        held_space: HeldSpace,
+        require_consent: RequireConsent,
     ) -> None:
-        super().__init__(service, admission, held_space)
+        super().__init__(service, admission, held_space, require_consent)
         self._declarations = service.declarations
         self._directory = service.declarations.directory
         self._ranking = ranking

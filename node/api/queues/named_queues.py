@@ -20,6 +20,7 @@ from node.api.access.queue_rights import (
 from node.api.access.rules import require
 from node.api.admin.held_space import HeldSpace
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.api.destinations.directory import DestinationDirectory, subscriber_of
 from node.base.rpc.errors import RequestRefused
@@ -61,8 +62,13 @@ class NamedQueueApi:
     """
 
     def __init__(
-        self, service: NamedQueues, admission: Admission, held_space: HeldSpace | None = None
+        self,
+        service: NamedQueues,
+        admission: Admission,
+        held_space: HeldSpace | None = None,
+        require_consent: RequireConsent | None = None,
     ) -> None:
+        self._require_consent = require_consent
         self._service = service
         self._held_space = held_space  # None in an API whose protocols cannot purge
         self._admission = admission
@@ -97,7 +103,8 @@ class NamedQueueApi:
             replaces_arguments,
         )
         rule = partial(self._declare_rule, is_server_named)
-        return await self._admission.change(operation, declare, rule)(request, context)
+        call = self._admission.change(operation, guarded(self._require_consent, declare), rule)
+        return await call(request, context)
 
     async def get_queue(
         self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
@@ -117,7 +124,8 @@ class NamedQueueApi:
         is_own = owner is not None and any(queue.name == request.name for queue in owner.queues)
         operation = "DeleteExclusiveQueue" if is_own else "DeleteQueue"
         rule = self._rule(Action.ADMIN)
-        call = self._admission.change(operation, partial(self._delete, owner), rule)
+        delete = guarded(self._require_consent, partial(self._delete, owner))
+        call = self._admission.change(operation, delete, rule)
         return await call(request, context)
 
     async def purge_queue(
@@ -127,7 +135,8 @@ class NamedQueueApi:
         owner: QueueOwner | None = None,
     ) -> pb.PurgeQueueResponse:
         rule = self._rule(Action.ADMIN if request.force else Action.CONSUME)
-        call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
+        purge = guarded(self._require_consent, partial(self._purge, owner))
+        call = self._admission.change("PurgeQueue", purge, rule)
         return await call(request, context)
 
     def shared_count(self) -> int:
@@ -244,11 +253,11 @@ class NamedQueueApi:
         members = self._members.of(queue) if queue is not None and owner is None else []
         for member in members:
             require_on_queue(action, context, member)
-        count = None if queue is None else await queue.purge(context)
+        count = None if queue is None else await queue.purge(context, request.consent)
         if count is None:
             raise _no_queue(request, context)
         for member in members:
-            count += await member.purge(context) or 0
+            count += await member.purge(context, request.consent) or 0
         response = pb.PurgeQueueResponse(purged_messages=count)
         if self._held_space is not None and queue is not None and not queue.is_exclusive:
             topics = [one.resource for one in (queue, *members)]

@@ -95,6 +95,8 @@ def parse_duration_ms(least: int) -> Callable[[object], int]:
         if not isinstance(value, str) or _INTEGER.fullmatch(value.strip()):
             return _bounded(_integer(value), least)
         parts = _QUANTITY.findall(value)
+        if any(unit == "M" for _, unit in parts):
+            raise ValueRefused(f"{value!r} is ambiguous: write min for minutes, or months in days")
         if not _DURATION.fullmatch(value.strip()) or any(unit not in _UNIT_MS for _, unit in parts):
             raise ValueRefused(f"{value!r} is not a duration such as 500ms, 30s, 5m, 1h30m or 7d")
         total_ms = sum(Fraction(number) * _UNIT_MS[unit] for number, unit in parts)

@@ -14,7 +14,6 @@ from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import confirm_at_terminal
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
 
 _REPEAT = "a part may have been applied, and repeating the command completes it"
@@ -90,11 +89,22 @@ def apply(
         is_final = trial.is_refused_for_good
         trial.raise_problems("nothing was changed")
         _confirm_losses(trial, yes=yes, confirms_empty=confirm_empty)
+        if trial.planner.losses and not yes:
+            _refuse_further_losses(source, trial)
         _make_changes(source, trial, yes=yes)
     except failures.CommandFailed as failure:
         if during_rollout and failure.exit_code == failures.REFUSED and not is_final:
             failure.exit_code = failures.OTHER
         raise
+
+
+def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:
+    """Compares again, because an answer covers only what was shown before the question."""
+    now = run(source.compare)
+    if now.exceeds(shown.lost_messages):
+        print_losses(now.planner)
+        text = "nothing was changed, because the file would delete more now than was shown"
+        raise failures.CommandFailed("OPERATION_CONFLICT", text)
 
 
 def _make_changes(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> None:
@@ -120,8 +130,6 @@ def _confirm_losses(trial: Outcome, *, yes: bool, confirms_empty: bool) -> None:
         if not sys.stdin.isatty():
             raise click.UsageError("without a terminal, this needs --confirm-empty or --yes")
         ask("Apply the file?")
-    elif trial.planner.tolerated_losses:
-        confirm_at_terminal(yes, "Apply the file and delete these messages?")
 
 
 def _compare(source: DefinitionsSource) -> Outcome:

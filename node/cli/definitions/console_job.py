@@ -79,7 +79,7 @@ async def _import(client: Client, job: DefinitionsJob) -> dict[str, Any]:
     preview = _described(trial)
     if not job.confirmed_digest or trial.problems:
         return preview
-    if job.confirmed_digest != preview["digest"]:
+    if not _covers(job.confirmed_digest, preview["digest"], trial):
         return preview | {"is_outdated": True}
     try:
         outcome = await source.apply(client, trial)
@@ -88,16 +88,27 @@ async def _import(client: Client, job: DefinitionsJob) -> dict[str, Any]:
     return _described(outcome) | {"is_applied": True}
 
 
+def _covers(confirmed: str, present: str, trial: Outcome) -> bool:
+    """A digest identifies the changes. After a colon, it lists how many messages each may delete,
+    unless the user has agreed to any number."""
+    changes, is_limited, counts = confirmed.partition(":")
+    if changes != present.partition(":")[0]:
+        return False
+    shown = (int(text) if text.isdecimal() else -1 for text in counts.split(","))
+    names = sorted(trial.lost_messages)
+    return not (is_limited and trial.exceeds(dict(zip(names, shown, strict=False))))
+
+
 def _described(outcome: Outcome) -> dict[str, Any]:
     planner = outcome.planner
-    risks = {item: loss.text for item, loss in planner.tolerated_losses + planner.losses}
+    risks = {item: loss.text for item, loss in planner.losses}
     risks = dict.fromkeys(outcome.empty_removals, LATE_LOSS) | risks
     changes = sorted(planner.changes, key=lambda one: one[0])
     rows = [
         {"outcome": one.outcome, "label": label(item), "settings": [*changed_settings(item, one)]}
         for item, one in changes
     ]
-    # The number of messages that a change deletes may differ from the preview, as in the CLI.
+    counts = ",".join(str(count) for _, count in sorted(outcome.lost_messages.items()))
     confirmed = [[item for item, _ in changes], rows, sorted(item for item, _ in planner.losses)]
     return _report(outcome.problems) | {
         "summary": summary(planner),
@@ -105,7 +116,7 @@ def _described(outcome: Outcome) -> dict[str, Any]:
         "change_count": len(rows),
         "losses": _limited([f"The change of {label(item)} {risks[item]}." for item in risks]),
         "notes": _limited(outcome.notes),
-        "digest": hashlib.sha256(json.dumps(confirmed).encode()).hexdigest(),
+        "digest": f"{hashlib.sha256(json.dumps(confirmed).encode()).hexdigest()}:{counts}",
     }
 
 

@@ -52,7 +52,7 @@ def print_changes(planner: Planner, output: Output) -> None:
     changes = sorted(planner.changes, key=lambda one: one[0])
     unchanged = planner.unchanged.total()
     if output.form != "table":
-        losses = {item: loss.text for item, loss in planner.tolerated_losses + planner.losses}
+        losses = {item: loss.text for item, loss in planner.losses}
         rows = [
             item._asdict()
             | {
@@ -86,7 +86,7 @@ def changed_settings(item: Item, change: Change) -> Iterator[str]:
 
 
 def print_losses(planner: Planner) -> None:
-    for item, loss in planner.losses + planner.tolerated_losses:
+    for item, loss in planner.losses:
         if loss.impact is None:
             failures.warn(f"the change of {label(item)} {loss.text}")
         else:

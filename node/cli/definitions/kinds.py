@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from node.api.provisioning import rules
+from node.base.impact_text import described_loss
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.cli.definitions import sections as s
 from node.cli.definitions.contents import contents, deletion_of
@@ -74,6 +75,7 @@ class ResourceKind(Kind[Resource]):
                 return None
             _refuse_fewer_partitions(current, wanted)
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")
+        request.allow_data_loss = True  # The planner runs only changes whose loss is accepted.
         run = partial(self.client.admin._call, PUT_RESOURCE, request)
         shown = _with_kept_storage(current, wanted) if current else wanted
         check = partial(self._estimate_loss, current, request)
@@ -83,24 +85,18 @@ class ResourceKind(Kind[Resource]):
         self, current: Resource | None, request: PutResourceRequest
     ) -> Loss | None:
         """Has the node validate a change, and returns which messages it may delete."""
-        wanted = request.resource
-        trial = PutResourceRequest(resource=wanted, id=request.id, validate_only=True)
-        loss = loss_of((await self.client.admin._call(PUT_RESOURCE, trial)).impact)
-        if current is None:
-            return loss
-        risks = _own_risks(current, wanted)
-        if not (risks or "idle_expiry_ms" in rules.delivery_changes(current, wanted)):
-            return loss
-        trial.counts_own_settings = True
-        own_loss = loss_of((await self.client.admin._call(PUT_RESOURCE, trial)).impact)
+        trial = PutResourceRequest(
+            resource=request.resource, id=request.id, validate_only=True, counts_own_settings=True
+        )
+        impact = (await self.client.admin._call(PUT_RESOURCE, trial)).impact
+        if current is None or impact.consent:
+            return loss_of(impact)
+        # The node belongs to an older release, whose previews of several calls miss some losses.
+        risks = _own_risks(current, request.resource)
         if risks and (held := await contents(self.client, current)).may_delete_data:
-            if own_loss and own_loss != loss:
-                return Loss(own_loss.text)
             count = f"{held.deleted_messages:,}"
             return Loss(f"may delete some of its {count} messages, because of {risks[0]}")
-        if loss or not own_loss:
-            return loss
-        return own_loss._replace(needs_confirmation=False)  # Scripts do this without --yes.
+        return Loss(described_loss(impact)) if impact.may_delete_data else None
 
     def removal(self, value: Resource) -> Change:
         request = deletion_of(value)
@@ -180,6 +176,7 @@ def _own_risks(current: Resource, wanted: Resource) -> list[str]:
         "compaction": storage.compaction,
         "compaction_lag_ms": storage.compaction,
         "tombstone_retention_ms": storage.compaction,
+        "partitions": storage.compaction,
         "retention_consumed": storage.retention_consumed,
         "retention_keeps_backlog": not storage.retention_keeps_backlog,
         "dead_letter_topic": not wanted.delivery.dead_letter_topic,

@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,8 +30,6 @@ from node.protocols.rabbitmq_import.definitions import (
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportReport
 from quorumq import Client, QuorumqError
-
-logger = logging.getLogger(__name__)
 
 LATE_LOSS = "finds no messages now, but deletes any that arrive meanwhile"
 _RABBITMQ_KEYS = {"rabbit_version", "rabbitmq_version", "vhosts", "permissions", "parameters"}
@@ -69,6 +66,18 @@ class Outcome:
         with_losses = {item for item, _ in self.planner.losses}
         dropped = (item for item, change in self.planner.changes if change.drops_storage)
         return [item for item in dropped if item not in with_losses]
+
+    @property
+    def lost_messages(self) -> dict[str, int]:
+        """How many messages each change may delete, by its label."""
+        counts: dict[str, int] = {}
+        for item, loss in self.planner.losses:
+            counts[label(item)] = counts.get(label(item), 0) + loss.messages
+        return counts
+
+    def exceeds(self, shown: Mapping[str, int]) -> bool:
+        """Returns whether it loses more than the `lost_messages` of an earlier comparison."""
+        return any(count > shown.get(name, -1) for name, count in self.lost_messages.items())
 
     @property
     def is_refused_for_good(self) -> bool:
@@ -160,8 +169,6 @@ class DefinitionsSource:
         trial = await self.compare(client)
         trial.refuse_losses()
         trial.raise_problems("nothing was changed")
-        for item, loss in trial.planner.tolerated_losses:
-            logger.warning("the change of %s %s", label(item), loss.text)
         (await self.apply(client, trial)).raise_problems("a part was applied")
 
     async def _run(

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import redirect_stdout, suppress
+from functools import partial
+from typing import Any, TypedDict
 
 from node.base.impact_text import ALREADY_ACCEPTED, described_loss
 from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures, option
 from node.cli.framework.output import Output, as_dict, shown
 from node.cli.framework.session import (
-    ask,
     confirm,
     current_output,
     options,
@@ -29,6 +30,7 @@ from quorumq.errors import (
     Unavailable,
 )
 from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1.admin_pb2 import SeekRequest
 
 _IMPACT_COLUMNS = (
     ("queue", "queue"),
@@ -36,6 +38,7 @@ _IMPACT_COLUMNS = (
     ("subscription", "subscription"),
     ("deleted", "deleted_messages"),
     ("size", "deleted_bytes"),
+    ("held by consumers", "held_messages"),
     ("dead-lettered", "dead_lettered_messages"),
     ("expires", "expires"),
     ("incomplete", "is_incomplete"),
@@ -104,38 +107,96 @@ def show_dry_run(estimate: Estimator) -> None:
     print("This was a dry run. Nothing was changed.")
 
 
-def confirm_alteration(yes: bool, *estimates: Estimator) -> None:
-    """Warns if an alteration may delete data, and asks at a terminal. It uses the first estimate
-    that the node supports, if any. Raises click.Abort."""
+class Permit(TypedDict, total=False):
+    """The fields with which a request passes on what the user has agreed to."""
 
-    async def warn(client: Client) -> bool:
+    allow_data_loss: bool
+    consent: bytes
+
+
+def confirm_alteration(yes: bool, *estimates: Estimator) -> Permit:
+    """Says what an alteration deletes, and asks for consent to that. It uses the first estimate
+    that the node supports, if any. Raises click.Abort or click.UsageError."""
+
+    async def estimated(client: Client) -> pb.PolicyImpact:
         for estimate in estimates:
-            try:
-                impact = await estimate(client)
-            except FeatureNotEnabled:
-                continue
-            except _NO_ESTIMATE as error:  # The change needs less, and may still succeed.
-                failures.warn(shown(f"what this change deletes is unknown: {error.message}"))
-                return True
-            if impact.may_delete_data:
-                warn_of_losses(impact, "this change")
-            elif ALREADY_ACCEPTED in impact.warnings:
-                failures.warn(ALREADY_ACCEPTED)
-            return impact.may_delete_data
-        return False
+            with suppress(FeatureNotEnabled):
+                return await _unless_unknown(estimate, client)
+        return pb.PolicyImpact()
 
-    if run(warn):
-        confirm_at_terminal(yes, "Continue?")
+    impact = run(estimated)
+    if not impact.may_delete_data and ALREADY_ACCEPTED in impact.warnings:
+        failures.warn(ALREADY_ACCEPTED)
+    return _confirm_losses(yes, [impact], "this change")[0]
 
 
-def confirm_at_terminal(yes: bool, question: str) -> None:
-    """Works like `confirm`, for a change that scripts may make without --yes."""
-    if not yes and sys.stdin is not None and sys.stdin.isatty():
-        ask(question)
+def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
+    """Says what the seeks skip, asks for consent to that, and adds it to the requests."""
+
+    async def impact_of(client: Client, seek: SeekRequest) -> pb.PolicyImpact:
+        starts = [one.start for one in seek.partitions] or [seek.start]
+        if all(start.HasField("earliest") for start in starts):
+            return pb.PolicyImpact()
+        estimate = partial(_impact_of_removal, request=pb.PreviewRemovalRequest(seek=seek))
+        return await _unless_unknown(estimate, client, FeatureNotEnabled)
+
+    async def estimated(client: Client) -> list[pb.PolicyImpact]:
+        return [await impact_of(client, seek) for seek in seeks]
+
+    impacts = run(estimated)
+    for seek, permit in zip(seeks, _confirm_losses(yes, impacts, "this seek"), strict=True):
+        seek.MergeFrom(SeekRequest(**permit))
 
 
-def confirm_deletion(yes: bool, doing: str, question: str, call: PlannedCall) -> None:
-    """Works like `confirm`, but first says what the deletion does to other queues."""
+def _confirm_losses(yes: bool, impacts: Sequence[pb.PolicyImpact], action: str) -> list[Permit]:
+    losing = [impact for impact in impacts if impact.may_delete_data]
+    for impact in losing:
+        warn_of_losses(impact, action)
+    if losing:
+        confirm(yes, f"making {action}", "Continue?")
+    return [permit_for(impact, yes=yes) for impact in impacts]
+
+
+def permit_for(impact: pb.PolicyImpact, *, yes: bool) -> Permit:
+    """An answer covers only what was shown, unless nothing could be. --yes covers any loss."""
+    if yes or (impact.may_delete_data and not impact.consent):
+        return {"allow_data_loss": True}
+    return {"consent": impact.consent}
+
+
+def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> bytes:
+    """Asks before a deletion or purge, which is given as a field of PreviewRemovalRequest. Returns
+    the request's `consent`. Raises click.Abort, click.UsageError or CommandFailed."""
+    if yes or not sys.stdin.isatty():
+        confirm(yes, doing, question)
+        return b""
+    estimate = partial(_impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
+    impact = run(lambda client: _unless_unknown(estimate, client, FeatureNotEnabled))
+    for text in impact.warnings:
+        failures.warn(shown(text))
+    loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
+    confirm(yes, doing, f"This {loss}. {question}")
+    return impact.consent
+
+
+async def _impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -> pb.PolicyImpact:
+    return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
+
+
+async def _unless_unknown(
+    estimate: Estimator, client: Client, *more_errors: type[QuorumqError]
+) -> pb.PolicyImpact:
+    """Turns a failed estimate into a possible loss. The change needs less, and may succeed."""
+    errors: tuple[type[QuorumqError], ...] = (*_NO_ESTIMATE, *more_errors)
+    try:
+        return await estimate(client)
+    except errors as error:
+        warning = f"what this change deletes is unknown: {error.message}"
+        return pb.PolicyImpact(may_delete_data=True, warnings=[warning])
+
+
+def warn_of_deletion(yes: bool, call: PlannedCall) -> None:
+    """Says what a deletion does to other queues, unless it is bound to lack a confirmation."""
 
     async def warn(client: Client) -> None:
         with suppress(QuorumqError):  # The deletion reports its own failure.
@@ -148,4 +209,3 @@ def confirm_deletion(yes: bool, doing: str, question: str, call: PlannedCall) ->
 
     if yes or sys.stdin.isatty():
         run(warn)
-    confirm(yes, doing, question)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -12,6 +14,8 @@ from node.base.config.values import ValueRefused, parse_bytes, parse_duration_ms
 from node.cli.framework.quantities import is_unlimited
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_PLAIN_NUMBER = re.compile(r"\s*\+?\d+(_\d+)*\s*")  # as `int` accepts it
 
 
 class FiniteRange(click.FloatRange):
@@ -58,6 +62,31 @@ class Milliseconds(_IntegerWithUnit):
 
     name = "duration"
     _parse = staticmethod(parse_duration_ms(0))
+
+
+class _Lifetime(click.Option):
+    """An option for the time after which messages are deleted. It refuses a number without a unit,
+    unless that is 0 or was given under a name that ends in `-ms`."""
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        for flag in self.opts:  # Each name gets a destination, to tell which one was used.
+            parser.add_option(obj=self, opts=[flag], dest=flag, action="store", nargs=1)
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> tuple[Any, list[str]]:
+        given = {flag: opts[flag] for flag in self.opts if isinstance(opts.get(flag), str)}
+        for flag, text in given.items():
+            lacks_unit = _PLAIN_NUMBER.fullmatch(text) and not flag.endswith("-ms")
+            if lacks_unit and int(text) and not ctx.resilient_parsing:
+                number = int(text)
+                problem = f"{number} needs a unit, such as {number}s or {number}ms"
+                raise click.BadParameter(problem, ctx, param_hint=f"'{flag}'")
+            opts = {**opts, str(self.name): text}
+        return super().handle_parse_result(ctx, opts, args)
+
+
+lifetime_option = partial(click.option, cls=_Lifetime)
 
 
 class ByteSize(_IntegerWithUnit):

@@ -149,21 +149,12 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-def confirm(
-    yes: bool,
-    doing: str,
-    question: str,
-    count: Callable[[Client], Awaitable[int | None]] | None = None,
-) -> None:
-    """Asks the user unless --yes was given. `count` returns how many messages are concerned, if
-    that is known. Raises click.Abort or click.UsageError."""
+def confirm(yes: bool, doing: str, question: str) -> None:
+    """Asks the user unless --yes was given. Raises click.Abort or click.UsageError."""
     if yes:
         return
-    if not sys.stdin.isatty():
+    if sys.stdin is None or not sys.stdin.isatty():
         raise click.UsageError(f"{doing} without a terminal needs --yes")
-    with suppress(failures.CommandFailed):  # The change may need fewer rights than the count.
-        if count is not None and (messages := run(count)) is not None:
-            question += f" ({messages:,} now)"
     ask(shown_name(question))
 
 

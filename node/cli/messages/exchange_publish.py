@@ -14,7 +14,7 @@ from cluster.tasks import TaskGroup
 from node.cli.completion import complete_exchange
 from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.namespaces import namespace_option
-from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import enum_name
 from node.cli.framework.session import change, current_output, failed, pairs_option
 from node.cli.messages.lines import encoding_option, lines
@@ -40,7 +40,7 @@ _BATCH_BYTES = 256 << 10
     default=0,
     help="Priority in queues that have --priority-max. Default: 0.",
 )
-@click.option("--ttl-ms", "--ttl", type=Milliseconds(1), help="Time to live, such as 30s.")
+@lifetime_option("--ttl-ms", "--ttl", type=Milliseconds(1), help="Time to live, such as 30s.")
 @option.flag("--mandatory", help="Exit with code 3 if a message reaches no queue.")
 @option.choice(
     "--input",

@@ -18,7 +18,7 @@ import click
 from cluster.tasks import TaskGroup
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option, session
-from node.cli.framework.numbers import FiniteRange, Milliseconds
+from node.cli.framework.numbers import FiniteRange, Milliseconds, lifetime_option
 from node.cli.framework.output import shown_bytes
 from node.cli.messages.lines import encoding_option, lines
 from node.cli.messages.produce_input import (
@@ -147,12 +147,11 @@ _delivery = session.options(
         type=Milliseconds(0),
         help="Delay before queues deliver each record, in milliseconds or with a unit (30s).",
     ),
-    click.option(
+    lifetime_option(
         "--ttl-ms",
         "--ttl",
         type=Milliseconds(1),
-        help="Time to live, in milliseconds or with a unit (1h). Queues do not deliver expired"
-        " records.",
+        help="Time to live, such as 1h. Queues do not deliver expired records.",
     ),
 )
 

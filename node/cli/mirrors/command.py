@@ -23,7 +23,7 @@ from node.cli.framework.impacts import (
     warn_of_losses,
 )
 from node.cli.framework.namespaces import given_namespace
-from node.cli.framework.numbers import ByteSize, Milliseconds, Seconds
+from node.cli.framework.numbers import ByteSize, Milliseconds, Seconds, lifetime_option
 from node.cli.framework.session import (
     confirm,
     current_output,
@@ -137,7 +137,7 @@ def command() -> None:
     type=click.IntRange(1, (1 << 32) - 1),
     help="Replicas of the copied topics. Default: the cluster's default.",
 )
-@click.option(
+@lifetime_option(
     "--keep-deleted",
     "keep_deleted_ms",
     type=Milliseconds(0, (1 << 63) - 1),

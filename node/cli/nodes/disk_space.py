@@ -15,8 +15,10 @@ from node.api.admin import space_holders
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
+from node.cli.framework.impacts import confirm_removal
 from node.cli.framework.output import shown, shown_bytes
 from node.cli.framework.quantities import shown_duration
+from node.cli.framework.session import change
 from node.store.metadata.topics.model import INTERNAL_TOPICS, RETAINED_TOPIC, SESSION_QUEUE_PREFIX
 from quorumq import Client, QuorumqError, methods
 from quorumq.v1 import admin_pb2 as pb
@@ -83,12 +85,14 @@ async def warn_of_holders(client: Client, topic: str) -> None:
                     _warn(space_holders.holders(info, figures, statistics.subscriptions))
 
 
-async def discard_waiting_dead_letters(client: Client, topic: str, subscription: str) -> int:
-    """Returns their number, and prints the node's warnings about the space that remains in use."""
+def discard_waiting_dead_letters(topic: str, subscription: str, label: str, *, yes: bool) -> int:
+    """Asks first. Returns their number, and prints warnings about the space that remains in use."""
     request = pb.CancelRecordsRequest(
         topic=topic, subscription=subscription, waiting_dead_letters=True
     )
-    response = await client.admin._call(methods.CANCEL_RECORDS, request)
+    question = f"Discard the waiting dead letters of {label}?"
+    request.consent = confirm_removal(yes, "purging dead letters", question, cancel_records=request)
+    response = change(lambda client: client.admin._call(methods.CANCEL_RECORDS, request))
     _warn(response.warnings)
     return response.discarded_dead_letters
 

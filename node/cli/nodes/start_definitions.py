@@ -258,7 +258,7 @@ class _Update:
             outcome = trial = await self._compare(selects)
             if not any(map(selects, trial.refused)):
                 outcome = await self._source.apply(self._client, trial)
-                _log_changes(outcome.planner, trial.planner)
+                _log_changes(outcome.planner)
                 count += len(outcome.planner.changes)
             refused = {item: text for item, text in outcome.refused.items() if selects(item)}
             if not refused:
@@ -406,11 +406,9 @@ def _differing(trial: Outcome) -> set[Item]:
     return {item for item, _ in trial.planner.changes} | trial.refused.keys()
 
 
-def _log_changes(run: Planner, trial: Planner) -> None:
+def _log_changes(run: Planner) -> None:
     for item, change in run.changes:
         logger.info("%s %s", change.outcome, _described(item, change))
-    for item, loss in trial.tolerated_losses:
-        logger.warning("the change of %s %s", label(item), loss.text)
 
 
 def _described(item: Item, change: Change) -> str:

@@ -9,11 +9,18 @@ import click
 from node.cli.completion import complete_group, complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import confirm_removal, confirm_seeks
 from node.cli.framework.output import as_dict, shown, shown_name
-from node.cli.framework.session import change, confirm, current_output, run, yes_option
+from node.cli.framework.session import change, current_output, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start
-from node.cli.resources.subscriptions import SeekCommand, only_partitions, partition_dict
-from quorumq import Client, Start
+from node.cli.resources.subscriptions import (
+    SeekCommand,
+    only_partitions,
+    partition_dict,
+    positions_after,
+    seek_request,
+)
+from quorumq import Client, Start, methods
 from quorumq.v1 import admin_pb2 as pb
 
 _LIST_COLUMNS = (
@@ -97,15 +104,19 @@ def describe(group: str) -> None:
 @click.argument("start", callback=parse_start)
 @click.option("--topic", shell_complete=complete_topic, help="Move only in this topic.")
 @only_partitions
-def seek(group: str, start: Start, topic: str | None, partitions: tuple[int, ...]) -> None:
+@yes_option
+def seek(
+    group: str, start: Start, topic: str | None, partitions: tuple[int, ...], yes: bool
+) -> None:
     """Move a group without members to a new position, by default in all of its topics.
 
-    START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h.
+    START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h. If it
+    would skip records, it asks first, and a script needs --yes.
     """
     if topic == "":
         raise click.UsageError("--topic is empty")
 
-    async def work(client: Client) -> list[dict[str, Any]]:
+    async def plan(client: Client) -> list[pb.SeekRequest]:
         info = (await client.admin.describe_consumer_group(group)).group
         if topic is None and info.state != "Empty":
             # Otherwise it would move in the topics that its members do not read, and then fail.
@@ -114,15 +125,19 @@ def seek(group: str, start: Start, topic: str | None, partitions: tuple[int, ...
         topics = [topic] if topic else info.topics
         if len(topics) > 1 and (partitions or isinstance(start, int)):
             raise click.UsageError("an offset or --partition needs --topic: the group has several")
-        where = dict.fromkeys(partitions, start) if partitions else start
+        return [seek_request(name, info.subscription, start, partitions) for name in topics]
+
+    async def work(client: Client) -> list[dict[str, Any]]:
         rows: list[dict[str, Any]] = []
-        for name in topics:
-            moved = await client.admin.seek(name, info.subscription, where)
-            full = name if "/" in name else f"default/{name}"
+        for request in requests:
+            moved = await positions_after(client, request)
+            full = request.topic if "/" in request.topic else f"default/{request.topic}"
             rows += ({"topic": full, "partition": n, "position": moved[n]} for n in sorted(moved))
         return rows
 
+    requests = run(plan)
     with one_start_for_all(partitions):
+        confirm_seeks(yes, requests)
         current_output().items(change(work), _MOVED_COLUMNS)
 
 
@@ -131,8 +146,11 @@ def seek(group: str, start: Start, topic: str | None, partitions: tuple[int, ...
 @yes_option
 def delete(group: str, yes: bool) -> None:
     """Delete a group without members, and its position in every topic."""
-    confirm(yes, "deleting a consumer group", f"Delete consumer group {shown(group)}?")
-    change(lambda client: client.admin.delete_consumer_group(group))
+    request = pb.DeleteConsumerGroupRequest(name=group)
+    question = f"Delete consumer group {shown(group)}?"
+    doing = "deleting a consumer group"
+    request.consent = confirm_removal(yes, doing, question, delete_consumer_group=request)
+    change(lambda client: client.admin._call(methods.DELETE_CONSUMER_GROUP, request))
 
 
 def _member_row(member: pb.ConsumerGroupMember) -> dict[str, Any]:

@@ -9,10 +9,10 @@ import click
 from node.cli.completion import complete_exchange
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import confirm_deletion
+from node.cli.framework.impacts import warn_of_deletion
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import change, current_output, run, yes_option
+from node.cli.framework.session import change, confirm, current_output, run, yes_option
 from node.cli.messages.exchange_publish import publish
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.messaging.routing.sns.model import TOPIC_ATTRIBUTES, json_object
@@ -112,7 +112,8 @@ def describe(name: str, namespace: str) -> None:
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete an exchange with its bindings. Queues keep their messages."""
     call = PlannedCall(delete_exchange={"name": name, "namespace": given["namespace"]})
-    confirm_deletion(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?", call)
+    warn_of_deletion(yes, call)
+    confirm(yes, "deleting an exchange", f"Delete exchange {name} and its bindings?")
 
     if not change(lambda client: client.routing.delete_exchange(name, **given)):
         text = f"there is no exchange {name} in {given['namespace']}"

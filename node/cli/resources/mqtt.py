@@ -11,10 +11,12 @@ import click
 from node.cli.completion import complete_exchange, complete_topic
 from node.cli.framework import failures, numbers, option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import confirm_removal
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from quorumq import methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
 
@@ -106,8 +108,17 @@ def describe_session(client_id: str, namespace: str) -> None:
 @_if_exists_option
 def delete_session(client_id: str, namespace: str, yes: bool, if_exists: bool) -> None:
     """Delete a session with its backlog and subscriptions, and disconnect its client."""
-    confirm(yes, "deleting a session", f"Delete the session of {client_id!r} and its backlog?")
-    existed = change(lambda client: client.mqtt.delete_session(client_id, namespace=namespace))
+    request = pb.DeleteMqttSessionRequest(client_id=client_id, namespace=namespace)
+    question = f"Delete the session of {client_id!r} and its backlog?"
+    try:
+        doing = "deleting a session"
+        request.consent = confirm_removal(yes, doing, question, delete_mqtt_session=request)
+        response = change(lambda client: client.mqtt._call(methods.DELETE_MQTT_SESSION, request))
+        existed = response.existed
+    except failures.CommandFailed as failure:
+        if failure.exit_code != failures.NOT_FOUND:
+            raise
+        existed = False
     if not existed and not if_exists:
         text = f"there is no persistent session of {client_id!r}"
         raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)

@@ -14,7 +14,7 @@ from node.cli.completion import complete_exchange, complete_policy, complete_que
 from node.cli.framework import failures, option
 from node.cli.framework.configs import settings_given
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import print_losses
+from node.cli.framework.impacts import permit_for, print_losses
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import Output, as_dict, shown
@@ -205,8 +205,7 @@ def _change(call: Callable[..., Awaitable[R]], *, dry_run: bool, yes: bool) -> R
                 print_losses(impact)
         loss = described_loss(impact)
         confirm(yes, f"this change {loss}. Making it", f"This change {loss}. Continue?")
-    # A change that was harmless a moment ago is checked again.
-    change(lambda client: call(client, allow_data_loss=yes or impact.may_delete_data))
+    change(lambda client: call(client, **permit_for(impact, yes=yes)))
     return checked
 
 

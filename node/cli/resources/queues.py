@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -20,13 +21,14 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
     alteration_options,
     confirm_alteration,
-    confirm_deletion,
+    confirm_removal,
     impact_of_call,
     show_dry_run,
+    warn_of_deletion,
 )
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
-from node.cli.framework.numbers import ByteSize, Milliseconds
+from node.cli.framework.numbers import ByteSize, Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
@@ -69,13 +71,13 @@ _UINT32 = click.IntRange(0, (1 << 32) - 1)
 
 # A policy has these too.
 limit_options = options(
-    click.option(
+    lifetime_option(
         "--message-ttl",
         "message_ttl_ms",
         type=Milliseconds(0, _INT64_MAX),
         help="Expire messages that have been in the queue this long, such as 30s.",
     ),
-    click.option(
+    lifetime_option(
         "--idle-expiry",
         "idle_expiry_ms",
         type=Milliseconds(1, _INT64_MAX),
@@ -135,7 +137,7 @@ _with_settings = options(
         help="Keep messages after delivery, so that each consumer can read from any offset."
         " Only --retention and --length-bytes-max limit a stream.",
     ),
-    click.option(
+    lifetime_option(
         "--retention",
         "retention_ms",
         type=Milliseconds(1_000, _INT64_MAX),
@@ -196,7 +198,7 @@ def create(
 ) -> None:
     """Create a queue. Succeeds if a queue with the same settings already exists.
 
-    If a new own policy would delete messages, it asks first at a terminal, and otherwise warns.
+    If a new own policy would delete messages, it asks first, and a script needs --yes.
     """
     if policy and no_policy:
         raise click.UsageError("--policy cannot be used with --no-policy")
@@ -220,13 +222,9 @@ def create(
         show_dry_run(partial(estimate, fails_if_refused=True))
         return
     if overrides is not None:  # Nothing else can change in a queue that exists.
-        confirm_alteration(yes, estimate)
+        request.MergeFrom(pb.DeclareQueueRequest(**confirm_alteration(yes, estimate)))
 
-    declared = change(
-        lambda client: client.routing.declare_queue(
-            name, config=config, policy=overrides, **placement
-        )
-    )
+    declared = change(lambda client: client.routing._call(methods.DECLARE_QUEUE, request))
     _show_declared(declared.queue)
     warn_if_placed_otherwise(placement["placement"], declared.queue.shared)
     if config.dead_letter_strategy:
@@ -313,26 +311,19 @@ def describe(name: str, namespace: str) -> None:
 @option.flag("--dead-letters", help="Discard only the dead letters that wait for a destination.")
 @yes_option
 def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
-    """Discard the ready messages of a queue. Leased ones stay."""
-
-    async def count(client: Client) -> int | None:
-        queue = await client.routing.get_queue(name, namespace=given["namespace"])
-        if dead_letters:
-            return queue.account.waiting_dead_letters if queue.HasField("account") else None
-        return queue.ready_messages if queue.HasField("ready_messages") else None
-
-    what = "waiting dead letters" if dead_letters else "ready messages"
-    confirm(yes, "purging a queue", f"Discard the {what} of queue {name}?", count)
+    """Discard the ready and the delayed messages of a queue. Leased ones stay."""
     if dead_letters:
-        purged = change(lambda client: _discard_dead_letters(client, name, given["namespace"]))
+        purged = _discard_dead_letters(name, given["namespace"], yes=yes)
         current_output().one({"purged_messages": purged})
         return
+    request = pb.PurgeQueueRequest(name=name, **given)
+    question = f"Discard the messages of queue {name}?"
+    request.consent = confirm_removal(yes, "purging a queue", question, purge_queue=request)
 
     async def work(client: Client) -> int:
         async def find_topic() -> str:
             return (await client.routing.get_queue(name, namespace=given["namespace"])).topic
 
-        request = pb.PurgeQueueRequest(name=name, **given)
         response = await client.routing._call(methods.PURGE_QUEUE, request)
         await warn_of_held_space(client, response.warnings, find_topic)
         return response.purged_messages
@@ -342,11 +333,13 @@ def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
     current_output().one({"purged_messages": purged})
 
 
-async def _discard_dead_letters(client: Client, name: str, namespace: str) -> int:
-    queue = await client.routing.get_queue(name, namespace=namespace)
+def _discard_dead_letters(name: str, namespace: str, *, yes: bool) -> int:
+    if not sys.stdin.isatty():
+        confirm(yes, "purging a queue", "")  # The usage error must not depend on a connection.
+    queue = run(lambda client: client.routing.get_queue(name, namespace=namespace))
     if not queue.subscription:
         raise click.UsageError("--dead-letters does not apply to exclusive queues or streams")
-    return await discard_waiting_dead_letters(client, queue.topic, queue.subscription)
+    return discard_waiting_dead_letters(queue.topic, queue.subscription, f"queue {name}", yes=yes)
 
 
 @command.command("delete")
@@ -358,11 +351,13 @@ async def _discard_dead_letters(client: Client, name: str, namespace: str) -> in
 @yes_option
 def delete(name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings."""
-    call = PlannedCall(delete_queue={"name": name, "namespace": given["namespace"]})
-    confirm_deletion(yes, "deleting a queue", f"Delete queue {name} and all its messages?", call)
+    request = pb.DeleteQueueRequest(name=name, **given)
+    warn_of_deletion(yes, PlannedCall(delete_queue=request))
+    question = f"Delete queue {name} and all its messages?"
+    request.consent = confirm_removal(yes, "deleting a queue", question, delete_queue=request)
 
     with _suggesting_force():
-        deleted = change(lambda client: client.routing.delete_queue(name, **given))
+        deleted = change(lambda client: client.routing._call(methods.DELETE_QUEUE, request))
     if not deleted.existed:
         text = f"there is no queue {name} in {given['namespace']}"
         raise failures.CommandFailed("SUBSCRIPTION_NOT_FOUND", text)

@@ -12,7 +12,7 @@ from node.cli.completion import complete_queue, complete_schedule, complete_topi
 from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
-from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import Output, as_dict
 from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import change, current_output, options, pairs_option, run
@@ -69,7 +69,7 @@ _record = options(
     pairs_option("--header", "headers", help=f"Add a header to the record. {typed_pairs.HELP}"),
     option.text("--subject", help="Subject, used by subscription filters."),
     click.option("--priority", type=click.IntRange(0, 9), default=0, help="Priority. Default: 0."),
-    click.option(
+    lifetime_option(
         "--ttl",
         "ttl_ms",
         type=Milliseconds(1, _NUMBER_MAX),

@@ -20,6 +20,8 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
     alteration_options,
     confirm_alteration,
+    confirm_removal,
+    confirm_seeks,
     impact_of_alteration,
     show_dry_run,
 )
@@ -27,12 +29,13 @@ from node.cli.framework.labels import subscription_label
 from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.numbers import Milliseconds
 from node.cli.framework.output import as_dict, shown_time
-from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.cli.messages.read import one_start_for_all, parse_start, partitions_option, start_option
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
 from node.cli.resources.effective_settings import describe_with_settings
 from node.cli.resources.list_figures import BACKLOG_COLUMN, ListFigures, sort_option
 from quorumq import Client, QuorumqError, Start, methods
+from quorumq.offsets import start_position
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 from quorumq.v1.policies_pb2 import PreviewAlterationRequest
@@ -210,7 +213,7 @@ def alter(
 ) -> None:
     """Change settings of a subscription.
 
-    If that would delete or skip records, it asks first at a terminal, and otherwise warns.
+    If that would delete or skip records, it asks first, and a script needs --yes.
     """
     wanted = changes_given(pb.SubscriptionConfig, more, given, reset)
     request = pb.AlterSubscriptionRequest(
@@ -223,12 +226,12 @@ def alter(
     if dry_run:
         show_dry_run(estimate)
         return
-    confirm_alteration(yes, estimate)
+    request.MergeFrom(pb.AlterSubscriptionRequest(**confirm_alteration(yes, estimate)))
 
     async def work(client: Client) -> pb.SubscriptionInfo:
-        altered = await client.admin.alter_subscription(topic, subscription, reset=reset, **wanted)
+        altered = await client.admin._call(methods.ALTER_SUBSCRIPTION, request)
         await _check_dead_letter_topic(client, wanted)
-        return altered
+        return altered.subscription
 
     current_output().summary(_subscription_dict(change(work)), (*_MAIN_FIELDS, *wanted, *reset))
 
@@ -242,20 +245,41 @@ class SeekCommand(click.Command):
         return super().parse_args(ctx, rewritten[:end] + args[end:])
 
 
+def seek_request(
+    topic: str, subscription: str, start: Start, partitions: tuple[int, ...]
+) -> pb.SeekRequest:
+    request = pb.SeekRequest(topic=topic, subscription=subscription)
+    for partition in dict.fromkeys(partitions):
+        request.partitions.add(partition=partition, start=start_position(start))
+    if not partitions:
+        request.start.CopyFrom(start_position(start))
+    return request
+
+
+async def positions_after(client: Client, seek: pb.SeekRequest) -> dict[int, int]:
+    """Makes a seek, and returns the new offsets by partition."""
+    response = await client.admin._call(methods.SEEK, seek)
+    return {moved.partition: moved.position for moved in response.positions}
+
+
 @command.command("seek", cls=SeekCommand)
 @subscription_arguments
 @click.argument("start", callback=parse_start)
 @only_partitions
-def seek(topic: str, subscription: str, start: Start, partitions: tuple[int, ...]) -> None:
+@yes_option
+def seek(
+    topic: str, subscription: str, start: Start, partitions: tuple[int, ...], yes: bool
+) -> None:
     """Move a subscription to a new position.
 
     START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h. Records
     from that position on are delivered again, and earlier ones are skipped. Consumers lose their
-    sessions and leases.
+    sessions and leases. If it would skip records, it asks first, and a script needs --yes.
     """
-    where = dict.fromkeys(partitions, start) if partitions else start
+    request = seek_request(topic, subscription, start, partitions)
     with one_start_for_all(partitions):
-        moved = change(lambda client: client.admin.seek(topic, subscription, where))
+        confirm_seeks(yes, [request])
+        moved = change(lambda client: positions_after(client, request))
     rows = [{"partition": partition, "position": moved[partition]} for partition in sorted(moved)]
     columns = (("partition", "partition"), ("position", "position"))
     current_output().items(rows, columns)
@@ -273,32 +297,21 @@ def purge(topic: str, subscription: str, yes: bool, dead_letters: bool, **given:
     The records remain in the topic for other subscriptions and readers. Consumers lose their
     leases and, unless --keep-sessions is given, their sessions.
     """
-
-    async def count_now(client: Client) -> int | None:
-        info = await client.admin.describe_subscription(topic, subscription)
-        if given["partitions"] or not info.HasField("account"):
-            return None
-        account = info.account
-        if dead_letters:
-            return account.waiting_dead_letters
-        return account.waiting + account.in_flight - account.waiting_dead_letters
-
+    label = subscription_label(topic, subscription)
     if dead_letters:
         if given["partitions"]:
             raise click.UsageError("--dead-letters applies to all partitions")
-        question = f"Discard the waiting dead letters of {subscription_label(topic, subscription)}?"
-        confirm(yes, "purging a subscription", question, count_now)
-        count = change(lambda client: discard_waiting_dead_letters(client, topic, subscription))
+        count = discard_waiting_dead_letters(topic, subscription, label, yes=yes)
         current_output().one({"purged_records": count})
         return
-    question = f"Skip all that {subscription_label(topic, subscription)} has not settled?"
-    confirm(yes, "purging a subscription", question, count_now)
+    request = pb.PurgeRequest(topic=topic, subscription=subscription, **given)
+    question = f"Skip all that {label} has not settled?"
+    request.consent = confirm_removal(yes, "purging a subscription", question, purge=request)
 
     async def find_topic() -> str:
         return topic
 
     async def work(client: Client) -> int:
-        request = pb.PurgeRequest(topic=topic, subscription=subscription, **given)
         response = await client.admin._call(methods.PURGE, request)
         await warn_of_held_space(client, response.warnings, find_topic)
         return response.purged_records
@@ -311,9 +324,12 @@ def purge(topic: str, subscription: str, yes: bool, dead_letters: bool, **given:
 @yes_option
 def delete(topic: str, subscription: str, yes: bool) -> None:
     """Delete a subscription. Its records remain in the topic."""
-    confirm(yes, "deleting a subscription", f"Delete subscription {subscription} of {topic}?")
+    request = pb.DeleteSubscriptionRequest(topic=topic, name=subscription)
+    question = f"Delete subscription {subscription} of {topic}?"
+    doing = "deleting a subscription"
+    request.consent = confirm_removal(yes, doing, question, delete_subscription=request)
 
-    change(lambda client: client.admin.delete_subscription(topic, subscription))
+    change(lambda client: client.admin._call(methods.DELETE_SUBSCRIPTION, request))
 
 
 async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> None:

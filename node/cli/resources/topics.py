@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from functools import partial
@@ -18,12 +19,13 @@ from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
     alteration_options,
     confirm_alteration,
+    confirm_removal,
     impact_of_alteration,
     impact_of_call,
     show_dry_run,
 )
 from node.cli.framework.listings import contains_option, limit_option, limited
-from node.cli.framework.numbers import Milliseconds
+from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
 from node.cli.nodes.disk_space import warn_of_obstacles
@@ -32,6 +34,7 @@ from node.cli.resources.list_figures import BACKLOG_COLUMN, SIZE_COLUMN, ListFig
 from node.store.metadata.topics.model import SHARED_TOPIC, is_short_name
 from node.v1.provisioning_pb2 import PlannedCall, Resource
 from quorumq import Client, methods
+from quorumq.offsets import Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact, PreviewAlterationRequest
 from quorumq.v1.queues_pb2 import ListOrder
@@ -75,11 +78,11 @@ retention_options = options(
         metavar="SIZE",
         help="Maximum size of each partition, such as 1GB. 0 means unlimited.",
     ),
-    click.option(
+    lifetime_option(
         "--retention-ms",
         "--retention",
         type=Milliseconds(0),
-        help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
+        help="Maximum age of records, such as 7d. 0 means unlimited.",
     ),
     click.option(
         "--local-retention-bytes",
@@ -262,7 +265,8 @@ def alter(
 ) -> None:
     """Change the settings of a topic, or add partitions.
 
-    If that would delete records, it asks first at a terminal, and otherwise warns.
+    If that would delete records, or add partitions to a compacted topic, it asks first, and a
+    script needs --yes.
     """
     wanted = changes_given(pb.TopicConfig, more, given, reset)
     request = pb.AlterTopicRequest(
@@ -272,10 +276,11 @@ def alter(
     if dry_run:
         show_dry_run(estimate)
         return
-    confirm_alteration(yes, estimate, partial(_impact_on_old_node, request=request))
+    permit = confirm_alteration(yes, estimate, partial(_impact_on_old_node, request=request))
+    request.MergeFrom(pb.AlterTopicRequest(**permit))
 
     async def work(client: Client) -> pb.AlterTopicResponse:
-        response = await client.admin.alter_topic(name, reset=reset, **wanted)
+        response = await client.admin._call(methods.ALTER_TOPIC, request)
         if any("retention" in setting for setting in wanted):
             await warn_of_obstacles(client, name)
         return response
@@ -328,12 +333,16 @@ def activate(name: str) -> None:
 @yes_option
 def delete(name: str, yes: bool) -> None:
     """Delete a topic with its records and subscriptions."""
-    question = f"Delete topic {name} and all its records?"
     if name == SHARED_TOPIC:
         question = "Delete the shared queues and streams that have lost all of their replicas?"
-    confirm(yes, "deleting a topic", question)
+        confirm(yes, "deleting a topic", question)
+        change(lambda client: client.admin.delete_topic(name))
+        return
+    request = pb.DeleteTopicRequest(name=name)
+    question = f"Delete topic {name} and all its records?"
+    request.consent = confirm_removal(yes, "deleting a topic", question, delete_topic=request)
 
-    change(lambda client: client.admin.delete_topic(name))
+    change(lambda client: client.admin._call(methods.DELETE_TOPIC, request))
 
 
 @command.command("purge")
@@ -353,19 +362,28 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
     """
     if before is not None and partition is None:
         raise click.UsageError("--before needs --partition: each partition has offsets of its own")
-    confirm(yes, "deleting records", f"Delete records of topic {name}?")
+    if not sys.stdin.isatty():
+        confirm(yes, "deleting records", "")  # The usage error must not depend on a connection.
 
-    async def delete_records(client: Client) -> pb.DeleteRecordsResponse:
-        admin = client.admin
-        if partition is None:
-            return await admin.delete_records(name)
-        if before is None:
-            ends = await admin.list_offsets(name, {partition: "latest"}, include_uncommitted=True)
-            return await admin.delete_records(name, {partition: ends[partition].offset})
-        return await admin.delete_records(name, {partition: before})
+    async def up_to_now(client: Client) -> pb.DeleteRecordsRequest:
+        topic = await client.admin._connection.topic(name, timeout_s=client.admin._timeout_s)
+        request = pb.DeleteRecordsRequest(topic=name, topic_id=topic.topic_id)
+        if before is not None:
+            request.before.add(partition=partition, offset=before)
+            return request
+        chosen = range(topic.partition_count) if partition is None else [partition]
+        where: dict[int, Start] = dict.fromkeys(chosen, "latest")
+        ends = await client.admin.list_offsets(name, where, include_uncommitted=True)
+        for number, end in ends.items():
+            request.before.add(partition=number, offset=end.offset)
+        return request
+
+    request = run(up_to_now)
+    question = f"Delete records of topic {name}?"
+    confirm_removal(yes, "deleting records", question, delete_records=request)
 
     async def work(client: Client) -> pb.DeleteRecordsResponse:
-        response = await delete_records(client)
+        response = await client.admin._call(methods.DELETE_RECORDS, request)
         await warn_of_obstacles(client, name)
         return response
 

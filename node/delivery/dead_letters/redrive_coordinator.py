@@ -22,7 +22,7 @@ from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, reason_of
 from node.delivery.dead_letters.letters import retry_after_s
 from node.delivery.dead_letters.redriver import Redriver
-from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
+from node.delivery.dead_letters.selection import decode_arguments, names_records, selected_offsets
 from node.log.events.service import EventLog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.events.model import StoredEvent
@@ -141,7 +141,10 @@ class RedriveCoordinator:
                     return
                 progress.in_earlier_partitions = progress.count
                 progress.in_partition = 0
-            await self._end(operation, progress, progress.final_message())
+            message = progress.final_message()
+            if names_records(wanted) and not (progress.count or progress.stuck):
+                progress.stuck = RequestRefused("RECORD_NOT_FOUND", message).error
+            await self._end(operation, progress, message)
         except RequestRefused as refused:  # The controller has failed, so a leader starts over.
             logger.info("redrive %s goes on later: %s", operation.operation_id, refused)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.store.metadata.catalog import TopicCatalog
 from quorumq.v1 import admin_pb2 as pb
 
 SELECTED_RECORDS_MAX = 1_000
@@ -30,6 +31,16 @@ def decode_arguments(arguments: bytes) -> pb.RedriveRequest:
 def is_move(request: pb.RedriveRequest) -> bool:
     """Returns whether the request has options that choose the records or their destination."""
     return bool(request.subscription or request.destination_topic or request.allowed_topics)
+
+
+def has_other_subscriptions(catalog: TopicCatalog, topic: int) -> bool:
+    """Returns whether the records that a move takes from one queue have to stay in their topic."""
+    return len(catalog.subscriptions_of(topic)) > 1
+
+
+def names_records(request: pb.RedriveRequest) -> bool:
+    """Returns whether the request is for particular records, so that finding none is a failure."""
+    return bool(request.selection.records) or request.HasField("key")
 
 
 def selected_offsets(request: pb.RedriveRequest, partition: int) -> list[int] | None:

@@ -102,7 +102,7 @@ class ShareOffsets:
         topic, subscription = await self._queues.ensure(group.key, name, deadline)
         await self._queues.begin(topic, subscription, deadline)
         progress = (await self._progress(group, name, call)).partitions
-        request = pb.SeekRequest(topic=name, subscription=group.key)
+        request = pb.SeekRequest(topic=name, subscription=group.key, allow_data_loss=True)
         failures = Failures()
         for partition, start in starts.items():
             current = progress[partition]

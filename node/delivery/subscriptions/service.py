@@ -7,17 +7,21 @@ changes the catalog first, and then asks the leader of each partition (views.py)
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from cluster.controller import commands as c
 from node.base.accounts import total_account
+from node.base.consent import counted_ends, require_consent
+from node.base.impact_text import SEEK
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request, ignoring
-from node.base.rpc.fan_out import ask_all
+from node.base.rpc.fan_out import ask_all, ask_each
 from node.base.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
 from node.delivery.kafka_groups.locator import subscription_members
 from node.delivery.subscriptions.consumers import subscription_of
 from node.delivery.subscriptions.partition_pages import chosen_partitions
+from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
@@ -32,6 +36,7 @@ from node.store.replica.progress import progress_of
 from quorumq.channel import R
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import PartitionPosition, StartPosition
+from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 logger = logging.getLogger(__name__)
 
@@ -207,12 +212,9 @@ class AdminSubscriptions:
         """Resolves the target of every partition, and then moves them. Raises RequestRefused,
         with OUTCOME_UNKNOWN if only some were moved. A repeat then moves the others."""
         deadline = Deadline.of(call)
-        topic, row = await subscription_of(self.access, request, deadline)
-        await refuse_active_group(self.access, topic, row, or_share_group=True)
-        queries = _seek_queries(request, topic)
-        results = await self.offsets.resolve(topic, queries, deadline)
-        last = max(query.partition for query in queries)
-        topic = await self.router.with_partition(topic, last, deadline)
+        topic, row, results = await self._seek_targets(request, deadline)
+        if not request.allow_data_loss:
+            await self._require_seek_consent(request, topic, row, results, deadline)
 
         async def ask(result: pb.OffsetResult) -> PartitionPosition:
             seek = pb.SeekRequest(
@@ -236,6 +238,60 @@ class AdminSubscriptions:
         positions = _moved(row, [answers[result.partition] for result in results])
         return pb.SeekResponse(positions=positions)
 
+    async def preview_seek(self, request: pb.SeekRequest, call: Call) -> PolicyImpact:
+        deadline = Deadline.of(call)
+        topic, row, targets = await self._seek_targets(request, deadline)
+        return await self._skipped(topic, row, targets, deadline)
+
+    async def _seek_targets(
+        self, request: pb.SeekRequest, deadline: Deadline
+    ) -> tuple[Topic, Subscription, Sequence[pb.OffsetResult]]:
+        topic, row = await subscription_of(self.access, request, deadline)
+        await refuse_active_group(self.access, topic, row, or_share_group=True)
+        queries = _seek_queries(request, topic)
+        results = await self.offsets.resolve(topic, queries, deadline)
+        last = max(query.partition for query in queries)
+        return await self.router.with_partition(topic, last, deadline), row, results
+
+    async def _require_seek_consent(
+        self,
+        request: pb.SeekRequest,
+        topic: Topic,
+        row: Subscription,
+        targets: Sequence[pb.OffsetResult],
+        deadline: Deadline,
+    ) -> None:
+        """Lowers the targets to those of the preview, because the end of a busy topic has moved
+        since. Raises RequestRefused if the seek skips records without consent."""
+        if (ends := counted_ends(request.consent, row.subscription_id)) is not None:
+            for target in targets:
+                target.offset = min(target.offset, ends.get(target.partition, target.offset))
+        starts = {query.partition: query.start for query in _seek_queries(request, topic)}
+        harmless = ("earliest",) if request.consent else ("earliest", "latest")
+        risky = [one for one in targets if starts[one.partition].WhichOneof("at") not in harmless]
+        if risky:
+            require_consent(request, await self._skipped(topic, row, risky, deadline), "this seek")
+
+    async def _skipped(
+        self,
+        topic: Topic,
+        row: Subscription,
+        targets: Sequence[pb.OffsetResult],
+        deadline: Deadline,
+    ) -> PolicyImpact:
+        """Raises RequestRefused if a partition does not answer, as the seek itself would."""
+        wanted = pb.DescribeSubscriptionRequest(name=row.subscription_id)
+
+        async def describe(target: pb.OffsetResult) -> pb.SubscriptionPartition:
+            group_id = topic.group_ids[target.partition]
+            return await self.router.ask(group_id, self.views.describe, wanted, deadline)
+
+        line = ResourceImpact(topic=topic.name, subscription=row.name, settings=[SEEK])
+        count = RemovalCount(row.subscription_id, line)
+        for target, progress in zip(targets, await ask_each(targets, describe), strict=True):
+            count.add_unsettled(progress, target.offset)
+        return impact_of([count])
+
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:
         """Moves the subscription past all records that are stored now. It fails as `seek` does."""
         deadline = Deadline.of(call)
@@ -245,7 +301,9 @@ class AdminSubscriptions:
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
         group_ids = [self.router.group_id(topic, partition) for partition in chosen]
         purge = pb.PurgeRequest(
-            subscription=row.subscription_id, keep_sessions=request.keep_sessions
+            subscription=row.subscription_id,
+            keep_sessions=request.keep_sessions,
+            consent=request.consent,
         )
         answers = await self.router.ask_all(group_ids, self.views.purge, purge, deadline)
         purged = _moved(row, answers)

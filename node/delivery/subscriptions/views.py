@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from node.base.consent import counted_ends
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
 from node.delivery.kafka_groups.model import NO_OFFSET
@@ -162,15 +163,38 @@ class SubscriptionViews:
     async def _purge(self, local: LocalReplica, request: pb.PurgeRequest) -> pb.PurgeResponse:
         await local.group.read_index()
         end = await await_purge_end(local.store)
+        if (ends := counted_ends(request.consent, request.subscription)) is not None:
+            end = min(end, ends.get(local.partition, 0))
+            if end < local.store.machine.stable_offset:
+                return await self._purge_below(local, request, end)
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
-            leader = self._find(local.group_id, request.subscription)
-            purge = commands.PurgeQueue(local.store.stamp(), request.subscription, end)
-            reply = await propose(local, purge)
-            assert isinstance(reply, commands.QueueSought), f"{reply}"
-            leader.changed()
-            return pb.PurgeResponse(purged_records=reply.passed_records)
+            return await self._purge_queue(local, request.subscription, end)
         _, passed = await self._move(local, request.subscription, end, Cause.PURGE)
         return pb.PurgeResponse(purged_records=passed)
+
+    async def _purge_below(
+        self, local: LocalReplica, request: pb.PurgeRequest, end: int
+    ) -> pb.PurgeResponse:
+        """Purges older records. Consumers may be past them, and a seek would move those back."""
+        machine = local.store.machine
+        subscription_id = request.subscription
+        if machine.queues.get(subscription_id) is not None:
+            return await self._purge_queue(local, subscription_id, end)
+        if end <= progress_of(local, subscription_id).ack_floor:
+            return pb.PurgeResponse()
+        _, passed = await self._move(local, subscription_id, end, Cause.PURGE)
+        return pb.PurgeResponse(purged_records=passed)
+
+    async def _purge_queue(
+        self, local: LocalReplica, subscription_id: str, end: int
+    ) -> pb.PurgeResponse:
+        """Settles the records below `end`, and keeps the sessions."""
+        require_writable(self._router.catalog, local.topic)
+        leader = self._find(local.group_id, subscription_id)
+        reply = await propose(local, commands.PurgeQueue(local.store.stamp(), subscription_id, end))
+        assert isinstance(reply, commands.QueueSought), f"{reply}"
+        leader.changed()
+        return pb.PurgeResponse(purged_records=reply.passed_records)
 
     async def _move(
         self, local: LocalReplica, subscription_id: str, offset: int, cause: Cause

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from node.base.consent import refuse_data_loss
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.progress import CLOCK_SKEW_MS
 from node.messaging.mirrors.run import MirrorRun, PromotionStuck
-from node.messaging.policies.impact import refuse_data_loss
 from node.messaging.policies.service import identity_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.drained_queues import drained_subscriptions

@@ -21,6 +21,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from cluster.controller.commands import Done
+from node.base.consent import refuse_data_loss
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
@@ -53,7 +54,6 @@ from node.messaging.mirrors.standby.driver import REPLACE_FLAG, StandbyDriver
 from node.messaging.mirrors.standby.followers import Followers
 from node.messaging.mirrors.standby.link import Connect
 from node.messaging.mirrors.status import add_own_records, describe, report_losses
-from node.messaging.policies.impact import refuse_data_loss
 from node.messaging.transactions.inspection import TransactionInspector
 from node.store.metadata.mirrors.commands import PutMirror, SetAside
 from node.store.metadata.mirrors.model import (

@@ -1,10 +1,11 @@
 """Finds the stored messages that new limits or filters remove from a queue in one partition.
 
-Messages that consumers hold count too, because they return to the queue at a restart.
+Unless a scan skips them, messages that consumers hold count too, because they can return.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -68,6 +69,7 @@ class BacklogScan:
     settings: QueueSettings
     limits: QueueRules
     counts_deadlines: bool  # Messages whose own expiry has passed count as removed.
+    skips_leased: bool = False
     removed: dict[str, list[Messages]] = field(default_factory=lambda: defaultdict(list))
     letters: dict[tuple[bytes, int], ExpectedLetters] = field(default_factory=dict)
     excluded: Counter[str] = field(default_factory=Counter)  # by the filter that excludes them
@@ -75,6 +77,8 @@ class BacklogScan:
     def __post_init__(self) -> None:
         self._store = self.local.store
         self._letters_bytes = 0
+        leases = self.queue.leases.values() if self.skips_leased else ()
+        self._leased = sorted(n for row in leases for n in offsets_of(row.base_offset, row.bits))
         self._now_ms = self._store.stamp().wall_time_ms
 
     def find_removed(self, end: int) -> Steps[None]:
@@ -136,7 +140,13 @@ class BacklogScan:
 
     def _unsettled(self, batch: RecordRow) -> int:
         stored = self._store.machine.stored_bits(batch.base_offset, batch.record_count)
-        return stored and self.queue.settled.unsettled(batch.base_offset, stored)
+        bits = stored and self.queue.settled.unsettled(batch.base_offset, stored)
+        if bits and self._leased:
+            first = bisect_left(self._leased, batch.base_offset)
+            end = bisect_left(self._leased, batch.next_offset)
+            indexes = [offset - batch.base_offset for offset in self._leased[first:end]]
+            bits &= ~bits_at(indexes, batch.record_count)
+        return bits
 
     def _classify(self, batch: RecordRow) -> Steps[list[tuple[str, Messages]]]:
         """Divides a batch's unsettled messages into expired and ready ones."""

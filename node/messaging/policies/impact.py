@@ -15,7 +15,6 @@ from collections.abc import Collection
 from copy import deepcopy
 from functools import partial
 
-from node.base.impact_text import described_loss
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
@@ -31,6 +30,8 @@ from node.messaging.policies.stricter import has_own_settings
 from node.messaging.policies.sweeper import REMOVING_FIELDS
 from node.messaging.policies.topic_losses import topic_losses
 from node.messaging.policies.topic_scans import dedicated_topics, shared_topics
+from node.messaging.queues.replicated.queue import ReplicatedQueue
+from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.service import NamedQueues
 from node.store.metadata.events.resources import Target
 from node.store.metadata.partition_router import PartitionRouter
@@ -43,13 +44,13 @@ from node.store.metadata.policies.queues import (
 from node.store.metadata.policies.topics import effective_settings
 from node.store.metadata.read_only import stored_id
 from node.store.metadata.routing.model import PREDECLARED
-from node.store.metadata.topics.model import Subscription, SubscriptionKind
+from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.store.metadata.topics.subscription_settings import (
     queue_settings,
 )
+from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import ExpectedLetters, PartitionImpact, PartitionImpactRequest
-from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
 
 SHARED_QUESTIONS_MAX = 1_000
@@ -100,6 +101,7 @@ class ImpactEstimator:
         async for number in paced(sorted(altered)):
             if topic := catalog.topic(number):
                 await estimate.add_topic(topic)
+                _ask_for_stranded_keys(estimate, topic)
         async for row in paced(rows):
             if counts_own_settings and row.kind is SubscriptionKind.STREAM:
                 estimate.add_stream(row)
@@ -140,9 +142,13 @@ class ImpactEstimator:
                 await estimate.add_topic(topic)
         visited = 0
         questions_max = len(estimate.questions.by_id) + SHARED_QUESTIONS_MAX
+        unchecked_from = len(estimate.questions.by_id)
         async for topic in shared_topics(catalog, namespace):
             if not changes_policies and (visited >= SHARED_QUESTIONS_MAX or not deadline.left_s()):
                 break  # The change can at most release their waiting dead letters.
+            if len(estimate.questions.by_id) >= questions_max:
+                await self._drop_empty_queues(estimate, unchecked_from, deadline)
+                unchecked_from = len(estimate.questions.by_id)
             if len(estimate.questions.by_id) >= questions_max or not deadline.left_s():
                 may_lose = PolicySet(before + after).sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
                 left = catalog.shared.count_in(namespace) - visited
@@ -159,6 +165,25 @@ class ImpactEstimator:
             if subject := target.subject(catalog, info.config):
                 add_exclusive_queue(estimate, subject, info)
 
+    async def _drop_empty_queues(self, estimate: Estimate, first: int, deadline: Deadline) -> None:
+        """Withdraws the questions from number `first` on that concern empty named queues. Counting
+        these loads no instance, so the limit on questions is spent on queues with a backlog."""
+        questions = estimate.questions.by_id
+        directory = self._queues.declarations.directory
+        keys = {}
+        async for key in paced(list(questions)[first:]):
+            named = directory.of_subscription(key)
+            queue = named and self._queues.known(named.key)
+            may_expire = questions[key].request.limits.HasField("idle_expiry_ms")
+            if isinstance(queue, ReplicatedQueue) and not (queue.is_stream or may_expire):
+                keys[queue] = key
+        infos = await self._queues.counter.describe(list(keys), BrokerCall(), deadline)
+        for key, info in zip(keys.values(), infos, strict=True):
+            account = info.account
+            is_empty = not (account.waiting or account.in_flight or info.withheld_messages)
+            if info.HasField("account") and is_empty:
+                del questions[key]
+
     async def forecast_unread(self, estimate: Estimate, row: Subscription) -> Forecast:
         """Routes an expired message that was sent to the queue by name, as a stand-in."""
         letter = ExpectedLetters(reason=DEATH_REASON_EXPIRED, count=1)
@@ -171,6 +196,7 @@ class ImpactEstimator:
         ask = partial(self._ask, estimate, PlannedRouting(estimate.new, self._work), deadline)
         answers: dict[_Partition, tuple[PartitionImpact, Forecast]] = {}
         pending = list(estimate.questions.by_id)
+        forecasts: list[Forecast] = []
         rounds = 0
         while pending:
             partitions = [
@@ -193,6 +219,7 @@ class ImpactEstimator:
             forecasts = [forecast for _, forecast in answers.values() if forecast.stored_bytes]
             pending = await _make_room(estimate, forecasts, empties=rounds > _EXACT_ROUNDS)
             pending += await _make_room_in_topics(estimate, forecasts)
+        await _add_overflow(estimate, forecasts)
         async for (key, _), (answer, forecast) in paced(answers.items()):
             estimate.report.add_answer(key, answer)
             if forecast.is_endangered:
@@ -211,6 +238,8 @@ class ImpactEstimator:
                 "a node of an older release cannot count what these settings remove"
             )
         total = answer.dead_lettered_messages
+        if request.strands_keys and not answer.HasField("stranded_messages"):
+            answer.is_incomplete = True  # The node belongs to an older release.
         if row is None or not total:
             return answer, Forecast()
         estimate.route_changes.check_owed_queues(topic, row, set(answer.owed_queues))
@@ -241,7 +270,12 @@ class ImpactEstimator:
         catalog = self._catalog
         if not request.subscription_id:
             expired = losses.stream_deadline_losses(local) if request.counts_deadlines else None
-            return expired or await topic_losses(catalog, local, request)
+            answer = expired or await topic_losses(catalog, local, request)
+            if request.strands_keys:
+                machine = local.store.machine
+                answer.stranded_messages = machine.count_records(0, machine.next_offset)
+                answer.settings.extend(["partitions"] if answer.stranded_messages else [])
+            return answer
         row = catalog.subscription_by_id(request.subscription_id)
         if row is not None and row.kind is SubscriptionKind.STREAM:
             return losses.idle_stream_losses(local, row.subscription_id)
@@ -250,15 +284,32 @@ class ImpactEstimator:
                 stored_id(catalog, local, request.subscription_id)
             )
             is_used = False
+            reserved = 0
         else:
             leader = self._find_queue(local.group_id, request.subscription_id)
             local = leader.local
             queue = leader.queue
             is_used = bool(queue.sessions or leader.supply.watchers)
+            reserved = leader.reserves.records
         if queue is None:
             return PartitionImpact()
         settings = settings_with_policies(catalog, row) if row else queue_settings(b"")
-        return await losses.queue_losses(local, queue, settings, request, is_used=is_used)
+        # Records that are leased ahead still wait for a consumer, so limits apply to them.
+        spares_leases = not (reserved or request.is_passive)
+        return await losses.queue_losses(
+            local, queue, settings, request, is_used=is_used, spares_leases=spares_leases
+        )
+
+
+def _ask_for_stranded_keys(estimate: Estimate, topic: Topic) -> None:
+    """A key that moves to an added partition leaves its value behind, where no later tombstone
+    removes it. A reader of a compacted topic then finds the deleted key again."""
+    planned = estimate.new.topic(topic.number)
+    if planned and planned.partitions > topic.partitions and settings_of(planned).compaction:
+        question = estimate.questions.by_id.get(topic.topic_id)
+        request = question.request if question else PartitionImpactRequest()
+        request.strands_keys = True
+        estimate.questions.ask(topic, None, request)
 
 
 async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: bool) -> list[str]:
@@ -289,6 +340,37 @@ async def _make_room(estimate: Estimate, forecasts: list[Forecast], *, empties: 
     return sorted(changed)
 
 
+async def _add_overflow(estimate: Estimate, forecasts: list[Forecast]) -> None:
+    """Counts the dead letters that exceed their receiver's length limit by themselves. Its leaders
+    count only the messages that it has already."""
+    counts = Counter[int]()
+    sizes = Counter[int]()
+    unsaved = Counter[int]()
+    async for forecast in paced(forecasts):
+        counts.update(forecast.arrivals)
+        sizes.update(forecast.arriving_bytes)
+        unsaved.update(forecast.last_arrivals)
+    async for number in paced(sorted(unsaved)):
+        row = estimate.new.subscription(number)
+        topic = row and estimate.new.topic(row.topic)
+        rules = row and settings_with_policies(estimate.new, row).rules
+        if not (row and topic and rules and rules.has_length_limit):
+            continue
+        if rules.rejects_overflow:
+            continue  # It keeps what it has, and `is_endangered` reports the dead letters.
+        count = counts[number]
+        setting = "length_max"
+        excess = 0 if rules.length_max is None else count - rules.length_max
+        if rules.length_bytes_max is not None and sizes[number] > rules.length_bytes_max:
+            setting = "length_bytes_max"
+            excess = count
+        if excess > 0:
+            line = estimate.questions.report_line(topic, row)
+            line.deleted_messages += min(excess, unsaved[number])
+            line.settings[:] = sorted({*line.settings, setting})
+            line.is_upper_bound |= setting != "length_max" or topic.partitions > 1
+
+
 async def _make_room_in_topics(estimate: Estimate, forecasts: list[Forecast]) -> list[str]:
     """Works like `_make_room`, for the topics whose retention limits their size."""
     sizes = Counter[int]()
@@ -315,10 +397,3 @@ def _uncertain_letters_warning(forecast: Forecast) -> str:
         return "dead letters that could not be examined count as deleted"
     causes = ", ".join(sorted(forecast.unevaluated))
     return f"dead letters count as deleted, because a destination may not keep them ({causes})"
-
-
-def refuse_data_loss(impact: pb.PolicyImpact, action: str, flag: str = "allow_data_loss") -> None:
-    """Raises RequestRefused if the action needs that field of its request."""
-    if impact.may_delete_data:
-        text = f"is needed, because {action} {described_loss(impact, is_conditional=True)}"
-        raise RequestRefused("OPERATION_CONFLICT", f"{flag} {text}", violations=[(flag, text)])

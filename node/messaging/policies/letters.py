@@ -53,6 +53,8 @@ class Forecast:
     # These two are by the numbers of the receiving subscriptions that have limits.
     arrivals: Counter[int] = field(default_factory=Counter)
     arriving_bytes: Counter[int] = field(default_factory=Counter)
+    # Those of the `arrivals` that their queue would delete to make room, and not pass on.
+    last_arrivals: Counter[int] = field(default_factory=Counter)
     stored_bytes: Counter[int] = field(default_factory=Counter)  # by the numbers of topics
 
 
@@ -125,6 +127,8 @@ class PlannedRouting:
                     letter = deepcopy(received)
                     if following := await self._send(row, letter, DEATH_REASON_EXPIRED):
                         copies.append((row, following, letter))
+                    else:
+                        forecast.last_arrivals[row.number] += letters.count
         forecast.unevaluated |= unevaluated
         if not unevaluated:
             forecast.kept += letters.count
@@ -152,7 +156,8 @@ class PlannedRouting:
                     receivers.unevaluated.add(_IN_MEMORY)
         forecast.stored_bytes.update(dict.fromkeys(receivers.topics, _UNKNOWN_BYTES))
         for row in self._queues_in(receivers):
-            self._arrive(source, row, count, _UNKNOWN_BYTES, forecast)
+            if self._arrive(source, row, count, _UNKNOWN_BYTES, forecast):
+                forecast.last_arrivals[row.number] += count
         forecast.unevaluated |= receivers.unevaluated
         if is_stored and not receivers.unevaluated:
             forecast.kept += count

@@ -55,6 +55,7 @@ async def queue_losses(
     request: PartitionImpactRequest,
     *,
     is_used: bool,
+    spares_leases: bool,
 ) -> PartitionImpact:
     """Counts what a queue would lose, and lists its dead letters.
 
@@ -66,6 +67,8 @@ async def queue_losses(
     counts, is_exact = await _count_removed(scan, pending)
     losses = _losses(request, counts)
     losses.is_upper_bound = bool(counts) and (not is_exact or queue.leased_records > 0)
+    if counts and is_exact and queue.leased_records and spares_leases:
+        await _note_held(losses, scan, counts, pending)
     if request.HasField("filters"):
         await _add_excluded(losses, scan, request.filters, pending)
         losses.keeps_accepted = bool(queue.waiting_records or queue.leased_records)
@@ -108,6 +111,19 @@ async def _count_removed(scan: BacklogScan, pending: int) -> tuple[dict[str, int
     return {DEADLINE: pending} if DEADLINE in scan.removed else bounds, False
 
 
+async def _note_held(
+    losses: PartitionImpact, scan: BacklogScan, counts: dict[str, int], pending: int
+) -> None:
+    """Notes how many of the counted messages stay unless consumers return what they hold."""
+    unleased = BacklogScan(
+        scan.local, scan.queue, scan.settings, scan.limits, scan.counts_deadlines, skips_leased=True
+    )
+    at_once, is_exact = await _count_removed(unleased, pending)
+    if is_exact:
+        losses.held_messages = max(0, sum(counts.values()) - sum(at_once.values()))
+        losses.is_upper_bound = False
+
+
 async def _add_excluded(
     losses: PartitionImpact, scan: BacklogScan, filters: SubscriptionConfig, pending: int
 ) -> None:
@@ -119,6 +135,7 @@ async def _add_excluded(
     # A message that a limit removes may be excluded too.
     counted = losses.deleted_messages + losses.dead_lettered_messages
     losses.is_upper_bound |= counted > 0 or not is_exact
+    losses.held_messages = 0
     losses.deleted_messages = min(pending, losses.deleted_messages + count)
     losses.settings.extend(scan.excluded or [name for name in FILTERS if getattr(filters, name)])
 
@@ -196,6 +213,7 @@ def _add_expiry(losses: PartitionImpact, messages: int, setting: str = "idle_exp
     """Counts the deletion of a queue, with all messages that have not left it as dead letters."""
     losses.settings.append(setting)
     losses.expires = True
+    losses.held_messages = 0
     losses.deleted_messages = max(losses.deleted_messages, messages - losses.dead_lettered_messages)
 
 

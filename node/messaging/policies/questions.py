@@ -38,7 +38,9 @@ class Questions:
         self, topic: Topic, subscription: Subscription | None, request: PartitionImpactRequest
     ) -> None:
         """Adds a question about a topic or a subscription, unless it cannot remove anything."""
-        has_limits = request.limits.ByteSize() or stricter.has_own_settings(request)
+        has_limits = (
+            request.limits.ByteSize() or request.strands_keys or stricter.has_own_settings(request)
+        )
         if not (has_limits or request.drops_dead_letters or request.counts_deadlines):
             return
         request.is_passive = self._is_passive

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from node.base.consent import offer_consent, shown_resource
 from node.base.impact_text import ALREADY_ACCEPTED, add_up
 from node.messaging.policies.advice import untiered_warning
 from node.v1.policies_pb2 import PartitionImpact
@@ -51,9 +52,14 @@ class ImpactReport:
         resource.is_partial |= answer.is_partial
         resource.is_upper_bound |= answer.is_upper_bound
         resource.settings[:] = sorted({*resource.settings, *answer.settings})
-        resource.deleted_messages += answer.deleted_messages
-        resource.deleted_bytes += answer.deleted_bytes
-        resource.dead_lettered_messages += answer.dead_lettered_messages
+        # It is unknown which messages are held, so those that would be kept are taken first.
+        held_letters = min(answer.held_messages, answer.dead_lettered_messages)
+        held = min(answer.held_messages - held_letters, answer.deleted_messages)
+        resource.held_messages += held
+        resource.deleted_messages += answer.deleted_messages - held
+        resource.deleted_bytes += max(0, answer.deleted_bytes - held * answer.message_bytes)
+        resource.dead_lettered_messages += answer.dead_lettered_messages - held_letters
+        resource.stranded_messages += answer.stranded_messages
         if answer.keeps_accepted:
             self.warn_of_skipped([ALREADY_ACCEPTED])
 
@@ -80,4 +86,9 @@ class ImpactReport:
         impact.warnings.extend(self._skipped)
         if self.untiered:
             impact.warnings.append(untiered_warning(self.untiered))
+        shown = {
+            key: shown_resource(resource, is_endangered=key in self.endangered)
+            for key, resource in affected.items()
+        }
+        offer_consent(impact, {key: one for key, one in shown.items() if one.ByteSize()})
         return impact

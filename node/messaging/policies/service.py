@@ -1,6 +1,6 @@
 """Stores, deletes and lists policies.
 
-A change that may delete data is refused unless its request allows that. impact.py makes the
+A change that may delete data is refused unless its request consents. impact.py makes the
 estimate.
 
 A policy's TTL may apply only to later messages, so the policy keeps a *history* of earlier TTLs.
@@ -15,11 +15,12 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
+from node.base.consent import require_consent
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
 from node.log.placement.tiering import TieringChecks
 from node.messaging.policies.advice import policy_warnings
-from node.messaging.policies.impact import ImpactEstimator, refuse_data_loss
+from node.messaging.policies.impact import ImpactEstimator
 from node.messaging.policies.successors import ttl_successors
 from node.store.metadata.objects.access import CatalogObjects
 from node.store.metadata.objects.commands import PutObject
@@ -145,7 +146,7 @@ class PolicyService:
         estimate = await self.estimator.estimate(planned, [policy.namespace], now_ms, half)
         impact = estimate.report.concluded()
         if not request.validate_only:
-            refuse_data_loss(impact, "this change")
+            require_consent(request, impact)
         if not deletes:
             impact.warnings.extend(policy_warnings(policy, self._catalog.active_machine_count()))
         return successors, impact

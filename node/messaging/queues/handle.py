@@ -57,8 +57,9 @@ class QueueHandle(Protocol):
     async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
         """Completes a declaration, which is a use. Raises ALREADY_EXISTS for other settings."""
 
-    async def purge(self, call: Call) -> int | None:
-        """Discards the ready messages, and returns their number."""
+    async def purge(self, call: Call, consent: bytes = b"") -> int | None:
+        """Discards the ready messages, and returns their number. A replicated queue keeps those
+        that have arrived since the preview that gave the `consent`."""
 
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
         """Returns the number of ready messages, once no node routes to the queue."""

@@ -101,6 +101,7 @@ async def schedule_changes(routing: Routing, trial: Planner) -> None:
         for item, loss in trial.losses
         if item not in replaced
         or not loss.impact
+        or (search.has_met_old_node and item not in announced)
         # The search announces these resources only once, but each change puts them at risk.
         or (loss.impact.unexamined_resources and item not in announced)
     ]
@@ -114,6 +115,7 @@ class _Search:
     def __init__(self, routing: Routing, steps: list[_Step]) -> None:
         self.schedule = Schedule()
         self.losses: list[tuple[Item, Loss]] = []
+        self.has_met_old_node = False  # whose previews ignore settings such as compaction
         self._routing = routing
         self._steps = steps
         self._taken: tuple[_Step, ...] = ()
@@ -157,6 +159,7 @@ class _Search:
         if series not in self._previews:
             calls = (call for step in series for call in step.calls)
             self._previews[series] = await preview(self._routing, calls)
+            self.has_met_old_node |= not self._previews[series].impact.consent
         return self._previews[series]
 
     async def _is_harmless(self, step: _Step, final: PreviewCallsResponse) -> bool:
@@ -184,7 +187,8 @@ class _Search:
 
     async def _take(self, step: _Step) -> None:
         state = await self._after(step)
-        owners = {_subject_of(call): item for item, _, call in step.changes}
+        # A new queue loses messages only through the change that sends it some.
+        owners = {_subject_of(call): item for item, _, call in step.changes if not call.creates}
         added: dict[Item, list[ResourceImpact]] = defaultdict(list)
         worse = self._worse(state)
         cause = None
@@ -248,7 +252,7 @@ def _at_risk(resource: PreviewedResource) -> int:
 
 
 def _loses_more(resource: PreviewedResource, other: PreviewedResource) -> bool:
-    names = "deleted_messages", "expires", "is_incomplete"
+    names = "deleted_messages", "held_messages", "stranded_messages", "expires", "is_incomplete"
     is_worse = any(getattr(resource.impact, name) > getattr(other.impact, name) for name in names)
     return is_worse or _at_risk(resource) > _at_risk(other)
 

@@ -62,7 +62,12 @@ def everything(item: Item, setting: str = "") -> bool:
 class Loss(NamedTuple):
     text: str  # It completes the sentence "This change ...".
     impact: PolicyImpact | None = None
-    needs_confirmation: bool = True  # Otherwise the change is made, with a warning.
+
+    @property
+    def messages(self) -> int:
+        """How many messages may be deleted or leave their queues."""
+        impact = self.impact or PolicyImpact()
+        return impact.deleted_messages + impact.held_messages + impact.dead_lettered_messages
 
 
 class Conflict(Exception):
@@ -140,7 +145,6 @@ class Planner:
     unchanged: Counter[str] = field(default_factory=Counter)  # by kind
     refusals: list[tuple[Item, Exception]] = field(default_factory=list)
     losses: list[tuple[Item, Loss]] = field(default_factory=list)
-    tolerated_losses: list[tuple[Item, Loss]] = field(default_factory=list)  # They refuse nothing.
     schedule: Schedule = field(default_factory=Schedule)
     _postponed: dict[Item, list[Change]] = field(default_factory=dict)
 
@@ -230,9 +234,7 @@ class Planner:
         # A real run needs no check if a loss is accepted anyway.
         if change.check is not None and (self.is_dry_run or not may_lose):
             loss = await change.check()
-            if loss is not None and not loss.needs_confirmation:
-                self.tolerated_losses.append((item, loss))
-            elif loss is not None:
+            if loss is not None:
                 self.losses.append((item, loss))
                 if not self.is_dry_run:
                     return False

@@ -12,6 +12,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, groupby
+from typing import Any
 
 from node.api.exchanges import sns_bindings
 from node.api.policy_rules import BINDINGS_PER_COMMAND_MAX, STORAGE_FIELDS
@@ -82,7 +83,7 @@ class PolicyKind(Kind[Policy]):
         store = partial(self.store, wanted, allow_data_loss=True)
         return put(current, wanted, store, requests=[policies_pb2.SetPolicyRequest(policy=wanted)])
 
-    async def store(self, policy: Policy, **how: bool) -> policies_pb2.SetPolicyResponse:
+    async def store(self, policy: Policy, **how: Any) -> policies_pb2.SetPolicyResponse:
         try:
             return await self.policies.put_policy(policy, **how)
         except errors.FeatureNotEnabled:  # An older node refuses a field that it does not know.

@@ -112,6 +112,7 @@ class DeclaredQueues(Kind[QueueInfo]):
             namespace=wanted.namespace,
             policy=wanted.policy if wanted.HasField("policy") else None,
             prefers_shared=True,
+            allow_data_loss=True,  # The planner has obtained consent to the loss.
         )
         try:
             stored = (await declare(config=wanted.config)).queue.config

@@ -28,7 +28,7 @@ async def test_retention_removes_an_unsettled_record():
     cluster = LocalCluster(1, settings={"retention_interval_ms": 500})
     async with watched(cluster) as alerts, connect(cluster.servers) as client:
         await client.admin.create_subscription("orders", "billing", kind="queue", start="earliest")
-        await client.admin.alter_topic("orders", retention_ms=1_000)
+        await client.admin.alter_topic("orders", retention_ms=1_000, allow_data_loss=True)
         await alerts.until_firing("RetentionDropsRecords")
 
 
@@ -38,7 +38,7 @@ async def test_only_a_ticket_remains_once_retention_is_raised():
     cluster = LocalCluster(1, settings={"retention_interval_ms": 500})
     async with watched(cluster) as alerts, connect(cluster.servers) as client:
         await client.admin.create_subscription("orders", "billing", kind="queue", start="earliest")
-        await client.admin.alter_topic("orders", retention_ms=1_000)
+        await client.admin.alter_topic("orders", retention_ms=1_000, allow_data_loss=True)
         await alerts.until_firing("RetentionDropsRecords")
         await run(cluster, "topic alter orders --retention 7d")
         await alerts.until_quiet(except_for="RecordsLostToRetention")

@@ -18,7 +18,7 @@ async def cluster():
         await client.routing.declare_queue("brief", message_ttl_ms=100)
         await client.admin.create_subscription("brief", "audit", kind="stream")
         await asyncio.gather(*(client.send("brief", b"job") for _ in range(50)))
-        await client.admin.seek("brief", "audit", 7)
+        await client.admin.seek("brief", "audit", 7, allow_data_loss=True)
         async with asyncio.timeout(20):
             while True:
                 if (await client.routing.get_queue("brief")).account.removed == 50:
@@ -93,7 +93,7 @@ async def test_a_full_disk_names_the_queue_to_purge(cluster, console, client):
     await console.open("queues")
     await console.follow("abandoned")
     await console.press("Purge")
-    await expect(console.dialog).to_contain_text("discards 1 ready message")
+    await expect(console.dialog).to_contain_text("it deletes 1 message")
     await console.submit("Purge", {"Type abandoned to confirm": "abandoned"})
     await console.shows("Discarded 1 message")
     await console.open("topics/prices/subscriptions")

@@ -126,6 +126,8 @@ async def test_a_topic_is_compacted_and_gets_more_partitions(console, client):
     await console.submit("Add", {"Partitions in total": "1"}, refusal="Enter more than 1.")
     await console.photograph("add-partitions")
     await console.submit("Add", {"Partitions in total": "3"})
+    await expect(console.dialog).to_contain_text("deleted keys can come back")
+    await console.submit("Apply", {"Type profiles to confirm": "profiles"})
     await console.shows("3 partitions · 3 replicas")
     config = (await client.admin.describe_topic("profiles")).topic.config
     assert (config.compaction, config.tombstone_retention_ms) == (True, 7_200_000)

@@ -150,6 +150,8 @@ async def test_a_consumer_group_is_found_and_moved_to_an_offset(console, client,
     await console.press("Seek")
     await console.dialog.get_by_label("Move to").select_option("offset")
     await console.submit("Seek", {"Offset": "3", f"Type {name} to confirm": name})
+    await expect(console.dialog).to_contain_text("it skips")
+    await console.submit("Skip")
     await expect(console.row("Partitions", "invoices").get_by_role("cell").nth(2)).to_have_text("2")
     await console.photograph("group")
     assert (await client.admin.describe_consumer_group(name)).group.lag_records == 2

@@ -53,7 +53,7 @@ async def test_each_cause_is_counted_and_traced(cluster):
         await queue.settle(await queue.get(), **{action: {}})
     async with await ClusterBackend(cluster).connect() as client:
         await client.admin.cancel_records("q", "queue", [(0, 7)])
-        await client.admin.seek("q", "queue", 9)
+        await client.admin.seek("q", "queue", 9, allow_data_loss=True)
         await client.routing.purge_queue("q")
     causes = dict(ttl=1, length_limit=2, delivery_limit=1, rejection=1, cancellation=1, seek=2)
     assert await counted(queue) == dict(received=13, acknowledged=1, purge=4, **causes)
@@ -187,7 +187,7 @@ async def use(site, placement):
     await send(site, "t", range(9))
     await finish(site, "t", 2)
     await finish(site, "t", 1, "dead_letter")
-    await admin.seek("t", "stream", 1)
+    await admin.seek("t", "stream", 1, allow_data_loss=True)
     await asyncio.sleep(1)
     await admin.delete_records("t", {0: 4})
 
@@ -249,6 +249,6 @@ async def test_a_cancellation_is_traced_after_a_seek(cluster):
     await (await declared(cluster)).publish(*numbers(9))
     async with await ClusterBackend(cluster).connect() as client:
         await client.admin.cancel_records("q", "queue", [(0, 7)])
-        await client.admin.seek("q", "queue", 3)
+        await client.admin.seek("q", "queue", 3, allow_data_loss=True)
     (delivery,) = (await traced(cluster, "q", 7)).subscriptions[0].deliveries
     assert delivery.removal_cause == RemovalCause.CANCELLATION

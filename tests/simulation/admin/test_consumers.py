@@ -207,7 +207,7 @@ async def seek(
     cluster: SimCluster, node_id: int, start: messaging.StartPosition | None, *, name: str = "q"
 ) -> list[int]:
     """Where each partition is then."""
-    request = pb.SeekRequest(topic="t", subscription=name, start=start)
+    request = pb.SeekRequest(topic="t", subscription=name, start=start, allow_data_loss=True)
     answer = await ask(cluster, node_id, methods.SEEK, request)
     assert [row.partition for row in answer.positions] == list(range(len(answer.positions)))
     return [row.position for row in answer.positions]
@@ -343,6 +343,7 @@ async def test_what_a_seek_is_refused_for_moves_nothing(cluster: SimCluster) -> 
         topic="t",
         subscription="q",
         partitions=[pb.SeekPartition(partition=1, start=at(offset=3))],
+        allow_data_loss=True,
     )
     moved = await ask(cluster, 1, methods.SEEK, request)
     assert [(row.partition, row.position, row.end_offset) for row in moved.positions] == [(1, 3, 4)]

@@ -44,6 +44,7 @@ class Declared:
 
     async def declare(self, *, policy=None, **config):
         request = pb.DeclareQueueRequest(name=self.name, config=config, policy=policy)
+        request.allow_data_loss = policy is not None
         return await self.api.queues.declare_queue(request, ANYONE)
 
     async def info(self, *, renew=False):

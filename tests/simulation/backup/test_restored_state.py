@@ -81,7 +81,7 @@ async def test_the_last_capture_keeps_records_that_are_removed_before_its_copy(
 
     async def grow():
         await produce(client, "t", [b"second"], key=b"other")
-        await client.admin.alter_topic("t", partitions=2)
+        await client.admin.alter_topic("t", partitions=2, allow_data_loss=True)
         has_grown.set()
 
     async def remove():

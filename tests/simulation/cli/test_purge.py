@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from node.cli.framework import session
+from node.cli.framework import impacts
 from node.cli.resources import queues, subscriptions
 from tests.conformance.delivery_backends import with_client
 
@@ -25,8 +25,8 @@ def test_the_question_has_the_count(monkeypatch, command, arguments):
     def decline(question, **_):
         raise click.Abort(question)
 
-    monkeypatch.setattr(session, "run", run)
+    monkeypatch.setattr(impacts, "run", run)
     monkeypatch.setattr(click, "confirm", decline)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    with pytest.raises(click.Abort, match=r"\? \(3 now\)"):
+    with pytest.raises(click.Abort, match="This deletes 3 messages"):
         command.main(arguments, standalone_mode=False)

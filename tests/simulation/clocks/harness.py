@@ -43,7 +43,7 @@ async def restart(cluster, *, move_ms=0, down_s=0.0):
 
 
 async def set_topic(queue, **config):
-    request = admin.AlterTopicRequest(name=queue.name, config=config)
+    request = admin.AlterTopicRequest(name=queue.name, config=config, allow_data_loss=True)
     await queue.api.admin.alter_topic(request, ANYONE)
 
 

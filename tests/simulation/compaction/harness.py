@@ -102,7 +102,7 @@ class CompactedTopic:
         return merged(deliveries(await read(self.cluster, node_id, partitions=[wanted], **fields)))
 
     async def alter(self, **config: Any) -> None:
-        request = admin.AlterTopicRequest(name="t", config=admin.TopicConfig(**config))
+        request = admin.AlterTopicRequest(name="t", config=config, allow_data_loss=True)
         await ask(self.cluster, 1, methods.ALTER_TOPIC, request)
 
     async def becomes(self, offsets: Iterable[int]) -> None:

@@ -91,7 +91,7 @@ async def test_a_final_tombstone_goes_once_another_record_follows(topic: Compact
 async def test_records_wait_for_a_queue_that_was_moved_back(topic: CompactedTopic) -> None:
     async def seek(offset: int) -> None:
         start = pb.StartPosition(offset=offset)
-        request = admin.SeekRequest(topic="t", subscription="q", start=start)
+        request = admin.SeekRequest(topic="t", subscription="q", start=start, allow_data_loss=True)
         await ask(topic.cluster, 1, methods.SEEK, request)
 
     await create_queue(topic.cluster)

@@ -154,7 +154,7 @@ async def test_retention_and_the_dedup_window_go_by_time_alone(cluster: SimClust
     await asyncio.sleep(12.0)
     await queue.send(record(b"b", dedup_id="b"))
     config = admin.TopicConfig(retention_ms=10_000)
-    alter = admin.AlterTopicRequest(name="f", config=config)
+    alter = admin.AlterTopicRequest(name="f", config=config, allow_data_loss=True)
     alter.update_mask.paths.append("retention_ms")
     await queue.ask(methods.ALTER_TOPIC, alter)
     await asyncio.sleep(6.0)

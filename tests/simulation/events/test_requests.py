@@ -30,7 +30,9 @@ async def test_each_removal_of_an_operator_is_counted(cluster):
     await queue.publish(*[b"job"] * 20)
     cancel = admin.CancelRecordsRequest(**named, records=[{"offset": 0}, {"offset": 99}])
     await api.admin.cancel_records(cancel, native())
-    await api.admin.seek(admin.SeekRequest(**named, start={"offset": 6}), native())
+    await api.admin.seek(
+        admin.SeekRequest(**named, start={"offset": 6}, allow_data_loss=True), native()
+    )
     await api.admin.purge(admin.PurgeRequest(**named), native())
     await queue.publish(*[b"job"] * 3)
     await queue.get()

@@ -57,7 +57,7 @@ async def test_native_consumers_and_members_take_turns_on_the_same_positions(clu
     await filled_topic(cluster, partitions=1)
     await member.enter()
     await member.commit(2)
-    seek = admin.SeekRequest(**NAMED, start={"offset": 4})
+    seek = admin.SeekRequest(**NAMED, start={"offset": 4}, allow_data_loss=True)
     with refused("OPERATION_CONFLICT", "Kafka"):
         await api.admin.seek(seek, ANYONE)
     with refused("OPERATION_CONFLICT", "Kafka"):

@@ -3,17 +3,16 @@
 import asyncio
 import re
 import shlex
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from unittest.mock import patch
 
 import pytest
 
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.upload import unfinished_topics
-from node.cli.framework import given_names, session
-from node.cli.messages import dlq
+from node.cli.framework import given_names, impacts, session
 from node.cli.nodes import disk_space
-from node.cli.resources import topics
+from node.cli.resources import queues, topics
 from node.cli.root import cli
 from node.log import compactor
 from node.protocols.amqp import methods as m
@@ -62,22 +61,31 @@ class Operator:
         return "\n".join(await disk_space.space_warnings(self.client, cluster))
 
     async def run(self, line):
-        """Parses a command line, and makes its first request through the simulated client."""
+        """Runs a command line up to its first change, through the simulated client. The command is
+        synchronous, so it starts over after each request, and is then given the earlier results."""
+        results = []
+        while True:
+            work, changes = self._next_request(line, iter(results))
+            results.append(await work(self.client))
+            if changes:
+                return
 
-        def find(work, **_):
-            raise _WorkFound(work)
+    def _next_request(self, line, results):
+        def find(work, *, changes=False, **_):
+            for result in results:
+                return result
+            raise _WorkFound(work, changes)
 
-        consent = [] if "alter" in line or "cancel" in line else ["--yes"]
-        with (
-            patch.object(session, "run", find),
-            patch.object(given_names, "_look_up", return_value=None),  # Names are as stored.
-            patch.object(topics, "confirm_alteration"),
-            patch.object(dlq, "_confirm_move"),
-            patch.object(topics, "describe_with_settings", find),
-            pytest.raises(_WorkFound) as found,
-        ):
-            cli.main([*shlex.split(line), *consent], standalone_mode=False)
-        await found.value.args[0](self.client)
+        consent = [] if "cancel" in line else ["--yes"]
+        with ExitStack() as patches:
+            for module in (session, impacts, queues, topics):
+                patches.enter_context(patch.object(module, "run", find))
+            patches.enter_context(patch.object(topics, "describe_with_settings", find))
+            # Names are as stored.
+            patches.enter_context(patch.object(given_names, "_look_up", return_value=None))
+            with pytest.raises(_WorkFound) as found:
+                cli.main([*shlex.split(line), *consent], standalone_mode=False)
+        return found.value.args
 
     async def follow(self, command):
         """Runs the first such command that health names."""

@@ -87,7 +87,9 @@ async def test_a_holding_queue_has_the_replicas_of_its_topic(cluster):
 async def test_the_own_expiry_of_a_subscription_keeps_its_topic(cluster):
     queue, api = await declared(cluster, "q"), api_of(cluster)
     config = {"idle_expiry_ms": 5_000}
-    request = admin.AlterSubscriptionRequest(topic="q", name="queue", config=config)
+    request = admin.AlterSubscriptionRequest(
+        topic="q", name="queue", config=config, allow_data_loss=True
+    )
     await api.admin.alter_subscription(request, ANYONE)
     await asyncio.sleep(30)
     assert not await queue.exists()

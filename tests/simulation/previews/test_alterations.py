@@ -80,7 +80,7 @@ async def test_a_topic(cluster, client, *, before, consumed, change, expected):
     assert (impact.deleted_messages, impact.may_delete_data) == (expected, expected > 0)
     await asyncio.sleep(_SETTLED_S)
     assert await stored(client) == 12, "a preview changes nothing"
-    await client.admin.alter_topic("orders", **change)
+    await client.admin.alter_topic("orders", **change, allow_data_loss=True)
     await asyncio.sleep(_SETTLED_S)
     assert await stored(client) == 12 - expected
 
@@ -90,7 +90,7 @@ async def test_a_size_limit(cluster, client):
     await client.admin.create_topic("orders")
     await fill(cluster, bytes(200_000))
     impact = await preview(client, retention_bytes=1 << 20)
-    await client.admin.alter_topic("orders", retention_bytes=1 << 20)
+    await client.admin.alter_topic("orders", retention_bytes=1 << 20, allow_data_loss=True)
     await asyncio.sleep(_SETTLED_S)
     assert impact.deleted_messages == 12 - await stored(client) > 0
 
@@ -135,7 +135,7 @@ async def test_the_filters_of_a_subscription(cluster, client, *, before, change,
     impact = await preview(client, "work", **change)
     assert (impact.deleted_messages, impact.may_delete_data) == (expected, expected > 0)
     assert (ALREADY_ACCEPTED in impact.warnings) == bool(before)
-    await client.admin.alter_subscription("orders", "work", **change)
+    await client.admin.alter_subscription("orders", "work", **change, allow_data_loss=True)
     await asyncio.sleep(2)
     wanted = await client.pull("orders", "unchanged", 20)
     received = await client.pull("orders", "work", 20)

@@ -39,7 +39,7 @@ async def written(cluster: SimCluster, *nodes: SimNode) -> Writer:
 async def let_age(cluster: SimCluster) -> None:
     """From now on retention wants all that was written, soon."""
     request = admin_pb2.AlterTopicRequest(
-        name="t", config=admin_pb2.TopicConfig(retention_ms=5_000)
+        name="t", config=admin_pb2.TopicConfig(retention_ms=5_000), allow_data_loss=True
     )
     await ask(cluster, 1, methods.ALTER_TOPIC, request)
 

@@ -25,6 +25,12 @@ class Mutant:
 
 
 MUTANTS = {
+    "purge_passes_its_preview": Mutant(
+        "removed more than announced", {"node.base.consent:counted_ends": "return None"}
+    ),
+    "consent_covers_any_loss": Mutant(
+        "removed more than announced", {"node.base.consent:_covers": "return True"}
+    ),
     "copy_owns_the_remote_store": Mutant(
         "bystander unreadable",
         {"node.log.tiering.ownership:StoreOwnership._find_refusal": "return ''"},

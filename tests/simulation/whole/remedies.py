@@ -59,7 +59,9 @@ def _purge_topic(clients, queue):
 
 
 def _lower_retention(clients, queue):
-    return clients.native.admin.alter_topic(queue.topic, retention_bytes=1 << 20)
+    return clients.native.admin.alter_topic(
+        queue.topic, retention_bytes=1 << 20, allow_data_loss=True
+    )
 
 
 async def abort_named_transaction(client):

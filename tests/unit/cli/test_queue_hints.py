@@ -21,7 +21,7 @@ def test_force_is_suggested_only_where_it_helps(monkeypatch, verb, refusal, has_
         raise failed(from_message(refusal.error), changes=True)
 
     monkeypatch.setattr(queues, "change", change)
-    monkeypatch.setattr(queues, "confirm_deletion", lambda *_, **__: None)
+    monkeypatch.setattr(queues, "warn_of_deletion", lambda *_, **__: None)
     failure = CliRunner().invoke(queues.command, [verb, "q", "--yes"]).exception
     assert failure.exit_code == failures.REFUSED
     assert ("--force" in failure.message) == has_hint

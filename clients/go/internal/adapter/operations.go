@@ -21,6 +21,9 @@ var operations = map[string]operation{
 		return protoResult(c.client().CreateTopic(ctx, c.Topic, decodeConfig(c.Config, &pb.TopicConfig{})))
 	},
 	"admin.alter_topic": func(ctx context.Context, c *command) (any, error) {
+		if c.AllowDataLoss {
+			ctx = quorumq.AllowDataLoss(ctx)
+		}
 		_, err := c.client().AlterTopic(ctx, c.Topic, decodeConfig(c.Config, &pb.TopicConfig{}))
 		return nil, err
 	},

@@ -37,6 +37,7 @@ type command struct {
 
 	Namespace, Exchange      string
 	Policy, Binding, Request json.RawMessage
+	AllowDataLoss            bool `json:"allow_data_loss"`
 	IfUnused                 bool `json:"if_unused"`
 	IfEmpty                  bool `json:"if_empty"`
 	WithCounts               bool `json:"with_counts"`

@@ -40,6 +40,13 @@ class MemoryOperating:
             one.partition: one.start if one.HasField("start") else request.start
             for one in request.partitions
         } or dict.fromkeys(range(len(subscription.partitions)), request.start)
+        for number, start in starts.items():
+            position = one_of(subscription.partitions, number).find(start)
+            skips = position > subscription.describe(number).ack_floor
+            is_plain = start.WhichOneof("at") in ("earliest", "latest")
+            if skips and not (is_plain or request.allow_data_loss):
+                text = "allow_data_loss is needed, because this seek would skip records"
+                raise BrokerRefusal("OPERATION_CONFLICT", text)
         response = pb.SeekResponse()
         for number, start in starts.items():
             position = one_of(subscription.partitions, number).find(start)

@@ -10,6 +10,7 @@ from node.api.access.exchange_rights import exchange_right
 from node.api.access.rules import AUTHENTICATED
 from node.api.admin.mqtt.sessions import SessionAdmin
 from node.api.auth.permissions import Action, Permission
+from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
 from node.base.filters.topic_filters import filter_fault
 from node.base.rpc.call import Deadline
@@ -37,6 +38,7 @@ class MqttAdminApi:
         retained: RetainedMessages,
         mappings: MappingService,
         admission: Admission,
+        require_consent: RequireConsent,
     ) -> None:
         self._retained = retained
         self._mappings = mappings
@@ -47,7 +49,9 @@ class MqttAdminApi:
             "DescribeMqttSession", sessions.describe, partial(sessions.rule, Action.DESCRIBE)
         )
         self.delete_mqtt_session = change(
-            "DeleteMqttSession", sessions.delete, partial(sessions.rule, Action.ADMIN)
+            "DeleteMqttSession",
+            guarded(require_consent, sessions.delete),
+            partial(sessions.rule, Action.ADMIN),
         )
         self.list_retained_messages = admission.download(
             "ListRetainedMessages", self._list_retained, partial(_retained_rule, Action.CONSUME)

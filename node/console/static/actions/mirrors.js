@@ -47,12 +47,9 @@ function promote(name) {
     danger: true,
     async run({ force }) {
       const { impact } = await mirrors("GetMirror", { name, estimate_promotion: true });
-      return applyOrAsk(
-        (how) => mirrors("PromoteMirror", { name, force, ...how }),
-        impact,
-        name,
-        "The promotion has started.",
-      );
+      const request = { name, force, allow_data_loss: impact?.may_delete_data };
+      const change = () => mirrors("PromoteMirror", request);
+      return applyOrAsk({ change }, impact, name, "The promotion has started.");
     },
   });
 }
@@ -69,7 +66,8 @@ function allowLoss(name) {
     async run() {
       const alteration = { name, allow_data_loss: true };
       const { impact } = await mirrors("PreviewMirrorAlteration", { alteration });
-      return applyOrAsk(() => mirrors("AlterMirror", alteration), impact, name, "It continues.");
+      const change = () => mirrors("AlterMirror", alteration);
+      return applyOrAsk({ change }, impact, name, "It continues.");
     },
   });
 }

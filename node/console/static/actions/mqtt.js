@@ -2,19 +2,19 @@
 
 import { openForm } from "../components/form.js";
 import { mqtt } from "../lib/api.js";
-import { plural } from "../lib/format.js";
+import { confirmRemoval } from "./impact.js";
 
 /** @param {Api.MqttSession} session */
-export function deleteSession({ namespace, client_id, ready_messages }) {
-  openForm({
+export function deleteSession({ namespace, client_id }) {
+  const request = { namespace, client_id };
+  const wording = {
     title: `Delete the session of ${client_id}`,
-    explanation: `This discards its subscriptions and its backlog of ${plural(ready_messages, "message")}, and disconnects the client.`,
+    explanation: "This discards its subscriptions and its backlog, and disconnects the client.",
     submit: "Delete session",
-    danger: true,
-    async run() {
-      await mqtt("DeleteMqttSession", { namespace, client_id });
-      return `Deleted the session of ${client_id}.`;
-    },
+  };
+  return confirmRemoval({ delete_mqtt_session: request }, wording, async (consent) => {
+    await mqtt("DeleteMqttSession", { ...request, consent });
+    return `Deleted the session of ${client_id}.`;
   });
 }
 

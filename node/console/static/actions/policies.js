@@ -174,7 +174,7 @@ export function deletePolicy({ name, namespace, is_operator }) {
     danger: true,
     async run() {
       const { impact } = await change({ validate_only: true });
-      return applyOrAsk(change, impact, name, `Deleted ${name}.`);
+      return applyOrAsk(previewed(change), impact, name, `Deleted ${name}.`);
     },
   });
 }
@@ -210,8 +210,16 @@ async function save(policy, isNew) {
   const change = (how) => policies("SetPolicy", { policy, ...how });
   const { existed, impact } = await change({ validate_only: true });
   if (isNew && existed) throw new Error(`There is already a policy ${policy.name}.`);
-  return applyOrAsk(change, impact, policy.name, `Saved ${policy.name}.`);
+  return applyOrAsk(previewed(change), impact, policy.name, `Saved ${policy.name}.`);
 }
 
-/** @typedef {(how: {validate_only?: boolean, allow_data_loss?: boolean}) =>
+/** @param {Change} change */
+function previewed(change) {
+  return {
+    preview: async () => (await change({ validate_only: true })).impact,
+    change: (/** @type {string} */ consent) => change({ consent }),
+  };
+}
+
+/** @typedef {(how: {validate_only?: boolean, consent?: string}) =>
  *   Promise<{existed: boolean, impact?: Api.PolicyImpact}>} Change */

@@ -6,6 +6,7 @@ import { plural } from "../lib/format.js";
 import { href, navigate } from "../lib/router.js";
 import { DURABLE, NAMESPACE, switchField } from "./exchanges.js";
 import { purgeResult } from "./held-space.js";
+import { confirmRemoval } from "./impact.js";
 import { REPLICAS } from "./topics.js";
 
 /** @type {import("../components/form.js").Field[]} */
@@ -155,38 +156,34 @@ export function createQueue() {
 }
 
 /** @param {Api.QueueInfo} queue */
-export function purgeQueue({ name, namespace, topic, ready_messages: ready }) {
-  const what = ready === undefined ? "the ready messages" : plural(ready, "ready message");
-  openForm({
+export function purgeQueue({ name, namespace, topic }) {
+  const request = { name, namespace, force: !topic };
+  const wording = {
     title: `Purge ${name}`,
-    explanation: `This discards ${what} for good. Leased ones stay.`,
+    explanation: "This discards the waiting messages for good. Leased ones stay.",
     confirmName: name,
     submit: "Purge",
-    danger: true,
-    async run() {
-      const purged = await routing("PurgeQueue", { name, namespace, force: !topic });
-      return purgeResult(
-        `Discarded ${plural(purged.purged_messages, "message")}.`,
-        purged.warnings,
-      );
-    },
+  };
+  return confirmRemoval({ purge_queue: request }, wording, async (consent) => {
+    const { purged_messages, warnings } = await routing("PurgeQueue", { ...request, consent });
+    return purgeResult(`Discarded ${plural(purged_messages, "message")}.`, warnings);
   });
 }
 
 /** @param {Api.QueueInfo} queue */
 export function deleteQueue({ name, namespace, topic }) {
-  openForm({
+  const request = { name, namespace, force: !topic };
+  const wording = {
     title: `Delete ${name}`,
     explanation:
       "The queue, its messages and its bindings are deleted. This cannot be undone. " +
-      "At-least-once dead letters that wait for it stay in their queues until another is bound.",
+      "Dead letters that wait for it stay in their queues until another is bound.",
     confirmName: name,
     submit: "Delete",
-    danger: true,
-    async run() {
-      await routing("DeleteQueue", { name, namespace, force: !topic });
-      navigate(href(["queues"]));
-      return `Deleted ${name}.`;
-    },
+  };
+  return confirmRemoval({ delete_queue: request }, wording, async (consent) => {
+    await routing("DeleteQueue", { ...request, consent });
+    navigate(href(["queues"]));
+    return `Deleted ${name}.`;
   });
 }

@@ -1,8 +1,9 @@
 // Moves a subscription or a consumer group to an offset, a time or either end.
 
 import { openForm } from "../components/form.js";
-import { admin } from "../lib/api.js";
+import { admin, policies } from "../lib/api.js";
 import { count, plural, shortName, subscriptionName } from "../lib/format.js";
+import { askForConsent } from "./impact.js";
 
 /** @import { Field, Values } from "../components/form.js" */
 
@@ -45,11 +46,34 @@ const FIELDS = [
   { name: "partition", label: "Partition", type: "integer", placeholder: "All" },
 ];
 
-/** @param {{topic: string, subscription: string, subscription_id?: string}} target
+/** Moves subscriptions, and asks first if that would skip records.
+ * @param {string} name
+ * @param {{topic: string, subscription: string, subscription_id?: string}[]} targets
  * @param {Values} values */
-async function seek(target, values) {
+async function seekOrAsk(name, targets, values) {
   const partitions = values.partition === undefined ? [] : [{ partition: values.partition }];
-  return (await admin("Seek", { ...target, start: startOf(values), partitions })).positions;
+  const seeks = targets.map((target) => ({ ...target, start: startOf(values), partitions }));
+  /** @type {import("./impact.js").Action} */
+  const action = {
+    preview: () =>
+      Promise.all(seeks.map(async (seek) => (await policies("PreviewRemoval", { seek })).impact)),
+    async run(consents) {
+      const positions = [];
+      for (const [index, seek] of seeks.entries())
+        positions.push(...(await admin("Seek", { ...seek, consent: consents[index] })).positions);
+      return moved(name, positions);
+    },
+  };
+  const impacts = await action.preview();
+  if (!impacts.some((it) => it.may_delete_data)) return action.run(impacts.map((it) => it.consent));
+  const wording = {
+    title: "This seek skips records",
+    explanation: `${name} does not receive them. They stay in the topic for others.`,
+    submit: "Skip",
+    danger: true,
+  };
+  askForConsent(wording, action, impacts);
+  return undefined;
 }
 
 /** @param {string} name
@@ -71,8 +95,7 @@ export function seekSubscription({ topic, name, subscription_id }) {
     confirmName: label,
     submit: "Seek",
     danger: true,
-    run: async (values) =>
-      moved(label, await seek({ topic, subscription: name, subscription_id }, values)),
+    run: (values) => seekOrAsk(label, [{ topic, subscription: name, subscription_id }], values),
   });
 }
 
@@ -94,10 +117,9 @@ export function seekGroup({ name, subscription, topics, state }) {
       if (!values.topic && state !== "Empty") throw new Error("Stop the group's members first.");
       if (!values.topic && (values.start === "offset" || values.partition !== undefined))
         throw new Error("Choose a topic for an offset or a partition.");
-      const positions = [];
-      for (const topic of values.topic ? [values.topic] : topics)
-        positions.push(...(await seek({ topic, subscription }, values)));
-      return moved(name, positions);
+      const chosen = values.topic ? [values.topic] : topics;
+      const targets = chosen.map((topic) => ({ topic, subscription }));
+      return seekOrAsk(name, targets, values);
     },
   });
 }

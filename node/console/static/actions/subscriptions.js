@@ -7,7 +7,7 @@ import { plural, shortName, subscriptionName } from "../lib/format.js";
 import { findTopic, readable } from "../lib/names.js";
 import { navigate, subscriptionHref, topicHref } from "../lib/router.js";
 import { purgeResult } from "./held-space.js";
-import { alterOrAsk } from "./impact.js";
+import { alterOrAsk, confirmRemoval } from "./impact.js";
 import { startFields, startOf } from "./seek.js";
 
 /** @import { Field, Values } from "../components/form.js" */
@@ -218,7 +218,8 @@ export function editSubscription({ topic, name, subscription_id, config }) {
       const changes = changesOf(await withStoredNames(values), config);
       if (!changes) return "Nothing was changed.";
       const request = { topic, name, subscription_id, ...changes };
-      const change = () => admin("AlterSubscription", request);
+      const change = (/** @type {string} */ consent) =>
+        admin("AlterSubscription", { ...request, consent });
       return alterOrAsk({ subscription: request }, change, subscriptionName(topic, name));
     },
   });
@@ -226,38 +227,34 @@ export function editSubscription({ topic, name, subscription_id, config }) {
 
 /** @param {Api.SubscriptionInfo} subscription */
 export function purgeSubscription({ topic, name, subscription_id }) {
-  openForm({
+  const request = { topic, subscription: name, subscription_id };
+  const wording = {
     title: `Purge ${subscriptionName(topic, name)}`,
     explanation:
       "All unprocessed records are skipped, including those that consumers hold. Other subscriptions are not affected.",
     confirmName: subscriptionName(topic, name),
     submit: "Purge",
-    danger: true,
-    async run() {
-      const { purged_records, warnings } = await admin("Purge", {
-        topic,
-        subscription: name,
-        subscription_id,
-      });
-      return purgeResult(`Purged ${plural(purged_records, "record")}.`, warnings);
-    },
+  };
+  return confirmRemoval({ purge: request }, wording, async (consent) => {
+    const { purged_records, warnings } = await admin("Purge", { ...request, consent });
+    return purgeResult(`Purged ${plural(purged_records, "record")}.`, warnings);
   });
 }
 
 /** @param {Api.SubscriptionInfo} subscription */
 export function deleteSubscription({ topic, name, subscription_id }) {
-  openForm({
+  const request = { topic, name, subscription_id };
+  const wording = {
     title: `Delete ${subscriptionName(topic, name)}`,
     explanation:
       "Its position, leases and retries are deleted, and its dead letters can no longer be redriven. This cannot be undone.",
     confirmName: subscriptionName(topic, name),
     submit: "Delete",
-    danger: true,
-    async run() {
-      await admin("DeleteSubscription", { topic, name, subscription_id });
-      navigate(topicHref(topic));
-      return `Deleted ${subscriptionName(topic, name)}.`;
-    },
+  };
+  return confirmRemoval({ delete_subscription: request }, wording, async (consent) => {
+    await admin("DeleteSubscription", { ...request, consent });
+    navigate(topicHref(topic));
+    return `Deleted ${subscriptionName(topic, name)}.`;
   });
 }
 
@@ -265,16 +262,16 @@ export function deleteSubscription({ topic, name, subscription_id }) {
  * @param {string} subscription
  * @param {number} waiting */
 export function discardDeadLetters(topic, subscription, waiting) {
-  openForm({
+  const request = { topic, subscription, waiting_dead_letters: true };
+  const wording = {
     title: `Discard ${plural(waiting, "dead letter")}`,
     explanation: "All dead letters that wait are discarded for good. Other messages stay.",
     confirmName: "discard",
     submit: "Discard",
-    danger: true,
-    async run() {
-      const request = { topic, subscription, waiting_dead_letters: true };
-      const { discarded_dead_letters, warnings } = await admin("CancelRecords", request);
-      return purgeResult(`Discarded ${plural(discarded_dead_letters, "dead letter")}.`, warnings);
-    },
+  };
+  return confirmRemoval({ cancel_records: request }, wording, async (consent) => {
+    const response = await admin("CancelRecords", { ...request, consent });
+    const discarded = plural(response.discarded_dead_letters, "dead letter");
+    return purgeResult(`Discarded ${discarded}.`, response.warnings);
   });
 }

@@ -5,7 +5,7 @@ import { changesOf } from "../components/settings.js";
 import { admin } from "../lib/api.js";
 import { plural, shortName } from "../lib/format.js";
 import { href, navigate, topicHref } from "../lib/router.js";
-import { alterOrAsk } from "./impact.js";
+import { alterOrAsk, confirmRemoval } from "./impact.js";
 
 /** @type {import("../components/form.js").Field} */
 export const REPLICAS = {
@@ -164,6 +164,13 @@ export function createTopic() {
   });
 }
 
+/** @param {import("../lib/api.js").Sparse<Api.AlterTopicRequest> & {name: string}} request
+ * @param {string} [success] */
+function alterTopic(request, success) {
+  const change = (/** @type {string} */ consent) => admin("AlterTopic", { ...request, consent });
+  return alterOrAsk({ topic: request }, change, shortName(request.name), success);
+}
+
 /** @param {Api.TopicInfo} topic */
 export function editTopic({ name, topic_id, config }) {
   openForm({
@@ -176,7 +183,7 @@ export function editTopic({ name, topic_id, config }) {
       const changes = changesOf(values, config);
       if (!changes) return "Nothing was changed.";
       const request = { name, topic_id, ...changes };
-      return alterOrAsk({ topic: request }, () => admin("AlterTopic", request), shortName(name));
+      return alterTopic(request);
     },
   });
 }
@@ -199,25 +206,25 @@ export function addPartitions({ name, topic_id, config: { partitions = 1 } }) {
     submit: "Add",
     async run(config) {
       if (config.partitions <= partitions) throw new Error(`Enter more than ${partitions}.`);
-      await admin("AlterTopic", { name, topic_id, config, update_mask: "partitions" });
-      return `The topic has ${plural(config.partitions, "partition")}.`;
+      const success = `The topic has ${plural(config.partitions, "partition")}.`;
+      return alterTopic({ name, topic_id, config, update_mask: "partitions" }, success);
     },
   });
 }
 
 /** @param {Api.TopicInfo} topic */
 export function deleteTopic({ name, topic_id }) {
-  openForm({
+  const request = { name, topic_id };
+  const wording = {
     title: `Delete ${shortName(name)}`,
     explanation:
       "The topic, all its records and all its subscriptions are deleted. This cannot be undone.",
     confirmName: shortName(name),
     submit: "Delete",
-    danger: true,
-    async run() {
-      await admin("DeleteTopic", { name, topic_id });
-      navigate(href(["topics"]));
-      return `Deleted ${shortName(name)}.`;
-    },
+  };
+  return confirmRemoval({ delete_topic: request }, wording, async (consent) => {
+    await admin("DeleteTopic", { ...request, consent });
+    navigate(href(["topics"]));
+    return `Deleted ${shortName(name)}.`;
   });
 }

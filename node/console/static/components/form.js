@@ -58,6 +58,8 @@ function parse({ type, label }, input) {
   if (type !== "integer" && type !== "size" && type !== "duration") return text;
   const number = type === "integer" ? Number(/^\d+$/.exec(text)?.[0]) : parseQuantity(text, type);
   if (Number.isSafeInteger(number)) return number;
+  if (type === "duration" && text.endsWith("M"))
+    throw new Error(`${label} is ambiguous. Write min for minutes, or months in days.`);
   const expected = {
     integer: "a whole number",
     size: "a size with a unit, such as 512 KiB or 10 GiB",

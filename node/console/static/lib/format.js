@@ -140,6 +140,7 @@ export function exactQuantity(value, kind) {
  * @param {Quantity} kind */
 export function parseQuantity(text, kind) {
   if (text === "0") return 0;
+  if (kind === "duration" && text.endsWith("M")) return NaN; // It may mean minutes or months.
   const [, amount, unit] = /^(\d+(?:\.\d+)?)\s*([a-z]+)$/.exec(text.toLowerCase()) ?? [];
   const units =
     kind === "size"

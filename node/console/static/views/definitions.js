@@ -1,5 +1,6 @@
 // Exports definitions to a file, and imports a file after a preview of its changes.
 
+import { ANY_NUMBER } from "../actions/impact.js";
 import { Control, openForm } from "../components/form.js";
 import { badge, card, Page } from "../components/page.js";
 import { empty, notice } from "../components/states.js";
@@ -139,12 +140,15 @@ function confirm(upload, preview, show) {
   openForm({
     title: mayLose ? "This import can delete messages" : "Apply the definitions",
     explanation: lines([`${preview.summary}.`, ...preview.losses]),
+    fields: mayLose && preview.is_outdated ? [ANY_NUMBER] : [],
     confirmName: mayLose ? "apply" : undefined,
     submit: "Apply",
     danger: mayLose,
-    async run() {
+    async run({ any_number }) {
+      // After a colon, the digest has the numbers of messages that the preview has shown.
+      const confirmed_digest = any_number ? preview.digest?.split(":")[0] : preview.digest;
       /** @type {Report} */
-      const report = await runJob({ ...upload, confirmed_digest: preview.digest });
+      const report = await runJob({ ...upload, confirmed_digest });
       show(report);
       if (!report.is_applied) return "Nothing was changed. Check the new preview.";
       return report.problems.length ? "Only a part was applied." : "Applied the definitions.";

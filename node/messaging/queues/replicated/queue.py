@@ -217,9 +217,9 @@ class ReplicatedQueue:
             info.MergeFrom(pb.QueueInfo(policy=spec.policy))
         return info
 
-    async def purge(self, call: Call) -> int | None:
+    async def purge(self, call: Call, consent: bytes = b"") -> int | None:
         await self.quiesce()
-        request = pb.PurgeQueueRequest(name=self._row.subscription_id)
+        request = pb.PurgeQueueRequest(name=self._row.subscription_id, consent=consent)
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 

@@ -16,6 +16,7 @@ from cluster.tasks import TaskGroup
 from node.base.accounts import account_message
 from node.base.background.keyed_tasks import KeyedTasks
 from node.base.background.timing import wait_at_most
+from node.base.consent import counted_ends
 from node.base.rpc.errors import RequestRefused
 from node.delivery.dead_letters.check import DEAD_LETTERS_WAIT_S
 from node.delivery.queue.leader.lifetime import Usage, abandoned
@@ -158,6 +159,8 @@ class QueueViews:
         self, local: LocalReplica, request: pb.PurgeQueueRequest
     ) -> pb.PurgeQueueResponse:
         end = await await_purge_end(local.store)
+        if (ends := counted_ends(request.consent, request.name)) is not None:
+            end = min(end, ends.get(local.partition, 0))
         leader = await self._leader(local, request.name)
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
         spared_below = leader.queue.next_id

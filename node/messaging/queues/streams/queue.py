@@ -73,7 +73,7 @@ class StreamQueue(ReplicatedQueue):
             raise bad_config("policy", "cannot change a stream queue; alter its topic instead")
         return info
 
-    async def purge(self, call: Call) -> int | None:
+    async def purge(self, call: Call, consent: bytes = b"") -> int | None:
         raise NotForStreams("purging")
 
     def _policy_timeout_ms(self) -> int:

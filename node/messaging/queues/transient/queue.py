@@ -88,7 +88,7 @@ class ExclusiveQueue:
             refuse_other_config(self.name, asked=spec.config, current=self._own().declared)
         return info
 
-    async def purge(self, call: Call) -> int | None:
+    async def purge(self, call: Call, consent: bytes = b"") -> int | None:
         info = await self._inspector.discard(self.target, None, Deadline.of(call))
         return None if info is None else info.ready_messages
 

@@ -145,6 +145,7 @@ class TopicRequests(KafkaModule):
             topic_id=topic.topic_id,
             config=pb.TopicConfig(partitions=asked.count),
             validate_only=validate_only,
+            allow_data_loss=True,  # Kafka's clients cannot give any other consent.
         )
         await self._api.admin.alter_topic(request, call.context)
         if reassignment.assignments and not validate_only:

@@ -46,7 +46,10 @@ final class ClientCommands {
     adapter.query(
         "admin.create_topic",
         c -> Json.message(admin.apply(c).createTopic(topic(c), config.apply(c))));
-    adapter.action("admin.alter_topic", c -> admin.apply(c).alterTopic(topic(c), config.apply(c)));
+    adapter.action(
+        "admin.alter_topic",
+        c ->
+            admin.apply(c).alterTopic(topic(c), config.apply(c), c.flag("allow_data_loss", false)));
     adapter.query(
         "admin.describe_topic", c -> Json.message(admin.apply(c).describeTopic(topic(c))));
     adapter.query(

@@ -86,9 +86,15 @@ public final class Admin {
     return created;
   }
 
-  /** Changes the settings that are present in {@code changes}. */
+  /** Changes the settings that are present in {@code changes}, unless that deletes records. */
   public TopicInfo alterTopic(String topic, TopicConfig changes) {
+    return alterTopic(topic, changes, false);
+  }
+
+  /** Changes settings. With {@code allowDataLoss}, it does so even if that deletes records. */
+  public TopicInfo alterTopic(String topic, TopicConfig changes, boolean allowDataLoss) {
     var request = AlterTopicRequest.newBuilder().setName(topic).setConfig(changes);
+    request.setAllowDataLoss(allowDataLoss);
     return call(AdminServiceGrpc.getAlterTopicMethod(), request.build()).getTopic();
   }
 
@@ -136,11 +142,17 @@ public final class Admin {
     return call(AdminServiceGrpc.getCreateSubscriptionMethod(), request.build()).getSubscription();
   }
 
-  /** Changes the settings that are present in {@code changes}. */
+  /** Changes the settings that are present in {@code changes}, unless that deletes records. */
   public SubscriptionInfo alterSubscription(
       String topic, String subscription, SubscriptionConfig changes) {
+    return alterSubscription(topic, subscription, changes, false);
+  }
+
+  /** Changes settings. With {@code allowDataLoss}, it does so even if that deletes records. */
+  public SubscriptionInfo alterSubscription(
+      String topic, String subscription, SubscriptionConfig changes, boolean allowDataLoss) {
     var request = AlterSubscriptionRequest.newBuilder().setTopic(topic).setName(subscription);
-    request.setConfig(changes);
+    request.setConfig(changes).setAllowDataLoss(allowDataLoss);
     return call(AdminServiceGrpc.getAlterSubscriptionMethod(), request.build()).getSubscription();
   }
 
@@ -168,9 +180,18 @@ public final class Admin {
     callOnce(AdminServiceGrpc.getDeleteSubscriptionMethod(), request.build());
   }
 
-  /** Moves a subscription in all partitions. Its consumers lose the records that they hold. */
+  /**
+   * Moves a subscription in all partitions. Its consumers lose the records that they hold. An
+   * offset or a time that would skip records is refused.
+   */
   public void seek(String topic, String subscription, Start start) {
+    seek(topic, subscription, start, false);
+  }
+
+  /** Moves a subscription. With {@code allowDataLoss}, it does so even if that skips records. */
+  public void seek(String topic, String subscription, Start start, boolean allowDataLoss) {
     var request = SeekRequest.newBuilder().setTopic(topic).setSubscription(subscription);
+    request.setAllowDataLoss(allowDataLoss);
     callOnce(AdminServiceGrpc.getSeekMethod(), request.setStart(start.position).build());
   }
 

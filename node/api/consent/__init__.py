@@ -1,0 +1,1 @@
+"""Previews the calls that remove messages, and refuses those that lack consent."""

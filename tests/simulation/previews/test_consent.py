@@ -1,0 +1,203 @@
+"""The broker refuses a loss without consent, and consent covers only what its preview has shown."""
+
+import asyncio
+
+import pytest
+
+from node.messaging.policies import impact as estimates
+from quorumq import methods
+from quorumq.errors import FailedPrecondition, InvalidRequest
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import policies_pb2 as pb
+from quorumq.v1 import queues_pb2 as queues
+from quorumq.v1.records_pb2 import Record
+from tests.conformance.delivery_backends import with_client
+
+pytestmark = pytest.mark.longer
+
+WORK = {"topic": "work", "subscription": "queue"}
+
+
+async def fill(client, count, name="work", **options):
+    await client.routing.declare_queue(name, prefers_shared=True)
+    for _ in range(count):
+        await client.routing.publish_many("", [Record(value=b"job", subject=name, **options)])
+
+
+async def unsettled(client, topic="work", subscription="queue"):
+    await asyncio.sleep(2)
+    described = await client.admin.describe_subscription(topic, subscription)
+    return sum(one.backlog_records + one.leased_records for one in described.partitions)
+
+
+async def preview(client, **removal):
+    request = pb.PreviewRemovalRequest(**removal)
+    return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
+
+
+async def limit(client, pattern="^work$", length_max=2, **how):
+    return (await client.policies.set_policy("p", pattern, length_max=length_max, **how)).impact
+
+
+@with_client(nodes=1)
+async def test_alterations_that_delete_need_consent(cluster, client):
+    await client.admin.create_topic("work")
+    await client.admin.create_subscription("work", "queue", kind="queue")
+    await client.admin.create_subscription("work", "idle", kind="stream")
+    await client.routing.declare_queue("named")
+    for _ in range(5):
+        await client.send("work", b"job")
+        await client.send("named", b"job")
+    await asyncio.sleep(5)
+    own_policy = queues.QueueConfig(length_max=0)
+    changes = (
+        lambda **how: client.admin.alter_subscription("work", "idle", idle_expiry_ms=9**9, **how),
+        lambda **how: client.routing.declare_queue("named", policy=own_policy, **how),
+        lambda **how: client.admin.alter_topic("work", retention_ms=3_600, **how),
+    )
+    for change in changes:
+        with pytest.raises(FailedPrecondition, match=r"allow_data_loss is needed.* 5 messages"):
+            await change()
+    await client.admin.alter_topic("work", retention_ms=3_600_000)
+    assert (await unsettled(client), await unsettled(client, "named")) == (5, 5)
+    for change in changes:
+        await change(allow_data_loss=True)
+    await asyncio.sleep(60)
+    assert (await unsettled(client), await unsettled(client, "named")) == (0, 0)
+
+
+@with_client(nodes=1)
+async def test_adding_partitions_to_a_compacted_topic_needs_consent(cluster, client):
+    await client.admin.create_topic("prices", compaction=True)
+    await client.admin.alter_topic("prices", partitions=2)
+    await client.send("prices", b"1", key=b"tea")
+    with pytest.raises(FailedPrecondition, match="revive deleted keys among 1 compacted record"):
+        await client.admin.alter_topic("prices", partitions=3)
+    grown = await client.admin.alter_topic("prices", partitions=3, allow_data_loss=True)
+    assert grown.topic.config.partitions == 3
+
+
+@pytest.mark.parametrize("kind", ["queue", "stream"])
+@with_client(nodes=1)
+async def test_a_seek_that_skips_records_in_one_partition_needs_consent(cluster, client, *, kind):
+    await client.admin.create_topic("work", partitions=2)
+    await client.admin.create_subscription("work", "queue", kind=kind)
+    for partition in (0, 1) * 5:
+        await client.send("work", b"job", partition=partition)
+    await client.admin.seek("work", "queue", {0: "latest"})
+    with pytest.raises(FailedPrecondition, match="would skip 3 messages"):
+        await client.admin.seek("work", "queue", 3)
+    assert await unsettled(client) == 5
+    assert await client.admin.seek("work", "queue", 3, allow_data_loss=True) == {0: 3, 1: 3}
+    assert await client.admin.seek("work", "queue", 1) == {0: 1, 1: 1}
+
+
+@pytest.mark.parametrize(
+    ("field", "method", "request_"),
+    [
+        ("purge_queue", methods.PURGE_QUEUE, queues.PurgeQueueRequest(name="work")),
+        ("purge", methods.PURGE, admin.PurgeRequest(**WORK)),
+        ("seek", methods.SEEK, admin.SeekRequest(**WORK, start={"latest": {}})),
+    ],
+)
+@with_client(nodes=1)
+async def test_a_purge_stops_where_its_preview_did(cluster, client, *, field, method, request_):
+    await fill(client, 3)
+    await fill(client, 6, delay_ms=600_000)
+    impact = await preview(client, **{field: request_})
+    assert impact.deleted_messages == 9
+    await fill(client, 40)
+    request_.consent = impact.consent
+    await client.admin._call(method, request_)
+    assert await unsettled(client) == 40
+
+    await client.routing.delete_queue("work")
+    await fill(client, 2)
+    with pytest.raises(FailedPrecondition, match="not the one that was shown"):
+        await client.admin._call(method, request_)
+    assert await unsettled(client) == 2
+
+
+@with_client(nodes=1)
+async def test_a_late_purge_moves_no_consumer_back(cluster, client):
+    await fill(client, 3)
+    impact = await preview(client, purge=WORK)
+    await fill(client, 4)
+    await client.settle([one.receipt for one in await client.pull("work", "queue", 5)])
+    await client.admin._call(methods.PURGE, admin.PurgeRequest(**WORK, consent=impact.consent))
+    assert await unsettled(client) == 2
+
+
+@with_client(nodes=1)
+async def test_a_deletion_is_refused_once_it_would_remove_more(cluster, client):
+    async def delete(consent):
+        request = queues.DeleteQueueRequest(name="work", consent=consent)
+        return await client.routing._call(methods.DELETE_QUEUE, request)
+
+    await fill(client, 37)
+    await client.schedules.create_schedule(b"tick", queue="work", delay_ms=600_000)
+    impact = await preview(client, delete_queue={"name": "work"})
+    assert impact.deleted_messages == 37
+    assert list(impact.warnings) == ["1 schedule that publishes to it is deleted too"]
+    await fill(client, 1)
+    with pytest.raises(FailedPrecondition, match="would delete 38 messages"):
+        await delete(impact.consent)
+    with pytest.raises(InvalidRequest, match="not from a preview"):
+        await delete(b"\xff")
+    assert (await delete(impact.unlimited_consent)).deleted_messages == 38
+
+    await fill(client, 1)
+    for consent in (impact.consent, impact.unlimited_consent):
+        with pytest.raises(FailedPrecondition, match="out of date"):
+            await delete(consent)
+    assert await unsettled(client) == 1
+
+
+@pytest.mark.parametrize("first", [0, 3])
+@with_client(nodes=1)
+async def test_a_policy_is_refused_once_it_would_remove_more(cluster, client, *, first):
+    await fill(client, first)
+    impact = await limit(client, validate_only=True)
+    await fill(client, 20)
+    with pytest.raises(FailedPrecondition, match=f"would delete {first + 18} messages"):
+        await limit(client, consent=impact.consent)
+    assert await unsettled(client) == first + 20
+    await limit(client, consent=(await limit(client, validate_only=True)).consent)
+    assert await unsettled(client) == 2
+
+
+@with_client(nodes=1)
+async def test_dead_letters_that_overflow_their_receiver_count(cluster, client):
+    route = {"dead_letter_exchange": "", "dead_letter_routing_key": "mail.dlq"}
+    await client.routing.declare_queue("mail", **route)
+    await fill(client, 0, "mail.dlq")
+    await fill(client, 12, "mail.plain")
+    for _ in range(50):
+        await client.routing.publish("", b"letter", routing_key="mail")
+    impact = await limit(client, "^mail", 10, validate_only=True)
+    assert impact.deleted_messages == 32
+    await limit(client, "^mail", 10, consent=impact.consent)
+    assert [await unsettled(client, name) for name in ("mail", "mail.dlq", "mail.plain")] == [
+        10
+    ] * 3
+
+
+@with_client(nodes=1)
+async def test_messages_that_consumers_hold_are_counted_apart(cluster, client):
+    await fill(client, 25)
+    assert len(await client.pull("work", "queue", 8, lease_ms=60_000)) == 8
+    impact = await preview(client, purge_queue={"name": "work"})
+    assert (impact.deleted_messages, impact.held_messages) == (17, 8)
+    impact = await limit(client, length_max=10, validate_only=True)
+    assert (impact.deleted_messages, impact.held_messages) == (7, 8)
+    await limit(client, length_max=10, consent=impact.consent)
+    assert await unsettled(client) == 25 - 7
+
+
+@with_client(nodes=1)
+async def test_empty_queues_do_not_use_up_the_questions(cluster, client, *, monkeypatch):
+    monkeypatch.setattr(estimates, "SHARED_QUESTIONS_MAX", 5)
+    for number in range(23):
+        await fill(client, 6 if number in (1, 22) else 0, f"work{number:02}")
+    impact = await limit(client, "^work", validate_only=True)
+    assert (impact.deleted_messages, impact.unexamined_resources) == (8, 0)
