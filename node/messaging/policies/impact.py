@@ -11,9 +11,10 @@ Traffic continues meanwhile, so the result is not exact.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
 from copy import deepcopy
 from functools import partial
+from typing import cast
 
 from node.base.rpc.call import HOLD_S, Deadline
 from node.base.rpc.errors import RequestRefused
@@ -51,12 +52,17 @@ from node.store.metadata.topics.subscription_settings import (
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.local import LocalReplica
 from node.v1.policies_pb2 import ExpectedLetters, PartitionImpact, PartitionImpactRequest
+from quorumq.v1.policies_pb2 import Policy
 from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED
 
 SHARED_QUESTIONS_MAX = 1_000
 # Full queues in a loop can displace each other's messages one by one. After this many rounds of
 # questions, they are taken to lose all.
 _EXACT_ROUNDS = 4
+
+# These can delete a queue without messages, or the consumed records of its topic.
+_REMOVING_WHEN_EMPTY = "idle_expiry_ms", "retention_ms", "retention_bytes"
+_PAGE_TOPICS = 250
 
 _Partition = tuple[str, int]  # the key of a question, and a group id
 
@@ -129,8 +135,6 @@ class ImpactEstimator:
     async def _add_namespace(
         self, estimate: Estimate, namespace: str, examined: set[int], deadline: Deadline
     ) -> None:
-        """Stops among shared topics at the deadline or after many questions, each of which loads
-        an instance. The others then count as incomplete if changed policies can remove anything."""
         catalog = self._catalog
         before, after = (
             [one for one in policies_of(state).policies if one.namespace == namespace]
@@ -140,23 +144,16 @@ class ImpactEstimator:
         async for topic in dedicated_topics(catalog, namespace):
             if topic.number not in examined:
                 await estimate.add_topic(topic)
-        visited = 0
-        questions_max = len(estimate.questions.by_id) + SHARED_QUESTIONS_MAX
-        unchecked_from = len(estimate.questions.by_id)
-        async for topic in shared_topics(catalog, namespace):
-            if not changes_policies and (visited >= SHARED_QUESTIONS_MAX or not deadline.left_s()):
-                break  # The change can at most release their waiting dead letters.
-            if len(estimate.questions.by_id) >= questions_max:
-                await self._drop_empty_queues(estimate, unchecked_from, deadline)
-                unchecked_from = len(estimate.questions.by_id)
-            if len(estimate.questions.by_id) >= questions_max or not deadline.left_s():
-                may_lose = PolicySet(before + after).sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
-                left = catalog.shared.count_in(namespace) - visited
-                estimate.report.leave_out(max(1, left), may_lose=may_lose)
-                break
-            visited += 1
-            if topic.number not in examined:
-                await estimate.add_topic(topic)
+        if changes_policies:
+            await self._add_shared(estimate, namespace, examined, before, after, deadline)
+        else:  # The change can at most release the waiting dead letters of shared queues.
+            visited = 0
+            async for topic in shared_topics(catalog, namespace):
+                if visited >= SHARED_QUESTIONS_MAX or not deadline.left_s():
+                    break
+                visited += 1
+                if topic.number not in examined:
+                    await estimate.add_topic(topic)
         names = [row.name for row in catalog.exchanges.values() if row.namespace == namespace]
         async for name in paced((*PREDECLARED, *names)):
             estimate.add_exchange(namespace, name)
@@ -165,24 +162,66 @@ class ImpactEstimator:
             if subject := target.subject(catalog, info.config):
                 add_exclusive_queue(estimate, subject, info)
 
-    async def _drop_empty_queues(self, estimate: Estimate, first: int, deadline: Deadline) -> None:
-        """Withdraws the questions from number `first` on that concern empty named queues. Counting
-        these loads no instance, so the limit on questions is spent on queues with a backlog."""
+    async def _add_shared(
+        self,
+        estimate: Estimate,
+        namespace: str,
+        examined: set[int],
+        before: list[Policy],
+        after: list[Policy],
+        deadline: Deadline,
+    ) -> None:
+        """Stops at the deadline or after many questions, each of which loads an instance. The other
+        topics then count as incomplete if the old or new policies can remove anything.
+
+        Among very many queues, those with messages therefore come first."""
+        policies = PolicySet(before + after)
+        # A policy that uncovers another changes what that one applies to.
+        changed = PolicySet([one for one in after if one not in before])
+        if any(one not in after for one in before):
+            changed = policies
         questions = estimate.questions.by_id
-        directory = self._queues.declarations.directory
-        keys = {}
-        async for key in paced(list(questions)[first:]):
-            named = directory.of_subscription(key)
-            queue = named and self._queues.known(named.key)
-            may_expire = questions[key].request.limits.HasField("idle_expiry_ms")
-            if isinstance(queue, ReplicatedQueue) and not (queue.is_stream or may_expire):
-                keys[queue] = key
-        infos = await self._queues.counter.describe(list(keys), BrokerCall(), deadline)
-        for key, info in zip(keys.values(), infos, strict=True):
-            account = info.account
-            is_empty = not (account.waiting or account.in_flight or info.withheld_messages)
-            if info.HasField("account") and is_empty:
-                del questions[key]
+        questions_max = len(questions) + SHARED_QUESTIONS_MAX
+        left = self._catalog.shared.count_in(namespace)
+        skips_empty = left > SHARED_QUESTIONS_MAX and not changed.sets(*_REMOVING_WHEN_EMPTY)
+        empty: dict[str, Topic] = {}
+        async for page in _pages(shared_topics(self._catalog, namespace)):
+            found = await self._empty_queues(page, deadline) if skips_empty else {}
+            empty |= found
+            left -= len(found)
+            skipped = {topic.number for topic in found.values()}
+            async for topic in paced([one for one in page if one.number not in skipped]):
+                if len(questions) >= questions_max or not deadline.left_s():
+                    break
+                left -= 1
+                if topic.number not in examined:
+                    await estimate.add_topic(topic)
+            if left > 0 and (len(questions) >= questions_max or not deadline.left_s()):
+                may_lose = policies.sets(*REMOVING_FIELDS, *DEAD_LETTER_FIELDS)
+                estimate.report.leave_out(left, may_lose=may_lose)
+                return
+        # These lose nothing, but add to the number of changed queues and to the warnings.
+        async for subscription_id, topic in paced(empty.items()):
+            if deadline.left_s() and topic.number not in examined:
+                await estimate.add_topic(topic)
+                questions.pop(subscription_id, None)
+
+    async def _empty_queues(self, topics: list[Topic], deadline: Deadline) -> dict[str, Topic]:
+        """Returns the topics whose only subscription is a named queue without messages, by its id.
+        Counting these loads no instance."""
+        candidates = {}
+        async for topic in paced(topics):
+            queue = self._queues.known(topic.name)
+            is_own = isinstance(queue, ReplicatedQueue) and queue.storage_id == topic.topic_id
+            if is_own and len(self._catalog.subscriptions_of(topic.number)) == 1:
+                candidates[cast(ReplicatedQueue, queue)] = topic
+        infos = await self._queues.counter.describe(list(candidates), BrokerCall(), deadline)
+        empty = {}
+        for (queue, topic), info in zip(candidates.items(), infos, strict=True):
+            has_messages = info.account.waiting or info.account.in_flight or info.withheld_messages
+            if info.HasField("account") and not has_messages:
+                empty[queue.subscription_id] = topic
+        return empty
 
     async def forecast_unread(self, estimate: Estimate, row: Subscription) -> Forecast:
         """Routes an expired message that was sent to the queue by name, as a stand-in."""
@@ -299,6 +338,16 @@ class ImpactEstimator:
         return await losses.queue_losses(
             local, queue, settings, request, is_used=is_used, spares_leases=spares_leases
         )
+
+
+async def _pages(topics: AsyncIterator[Topic]) -> AsyncIterator[list[Topic]]:
+    page = []
+    async for topic in topics:
+        page.append(topic)
+        if len(page) == _PAGE_TOPICS:
+            yield page
+            page = []
+    yield page
 
 
 def _ask_for_stranded_keys(estimate: Estimate, topic: Topic) -> None:
