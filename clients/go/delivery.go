@@ -12,7 +12,8 @@ import (
 	pb "quorumq.io/client/quorumqv1"
 )
 
-// A Delivery is a record that a consumer holds until the program settles it with Ack, Release, Retry or DeadLetter.
+// A Delivery is a record that a consumer holds until the program settles it with Ack, Release, Retry, DeadLetter
+// or Discard.
 // Settlements do not block, and only the first one counts. The methods are safe for concurrent use.
 type Delivery struct {
 	Record
@@ -91,8 +92,8 @@ func (d *Delivery) RetryAfter(delay time.Duration, reason string) error {
 	return nil
 }
 
-// DeadLetter moves the record to the queue's dead-letter topic with additional headers, or drops it if there is no
-// such topic. It fails for a stream subscription.
+// DeadLetter moves the record to the queue's dead-letter target with additional headers. A queue without one
+// keeps it. It fails for a stream subscription.
 func (d *Delivery) DeadLetter(reason string, headers ...Header) error {
 	if !d.consumer.isQueue {
 		return newError("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters")
@@ -107,6 +108,16 @@ func (d *Delivery) DeadLetter(reason string, headers ...Header) error {
 	}
 	letter.Reason = cutReason(reason)
 	d.settle(&pb.Settlement{Action: &pb.Settlement_DeadLetter{DeadLetter: letter}})
+	return nil
+}
+
+// Discard removes the record from its queue for good, without making it a dead letter. It fails for a stream
+// subscription.
+func (d *Delivery) Discard() error {
+	if !d.consumer.isQueue {
+		return newError("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters")
+	}
+	d.settle(&pb.Settlement{Action: &pb.Settlement_DeadLetter{DeadLetter: &pb.DeadLetter{Discard: true}}})
 	return nil
 }
 

@@ -26,6 +26,8 @@ def account_message(balance: Balance | None) -> MessageAccount | None:
     if balance.waiting_letters:
         account.waiting_dead_letters = balance.waiting_letters
         account.dead_letter_wait_reason = balance.wait_reason
+    if balance.kept_letters:
+        account.kept_dead_letters = balance.kept_letters
     return account
 
 
@@ -48,6 +50,8 @@ def total_account(parts: Sequence[QueueInfo | SubscriptionPartition]) -> Message
         if account.waiting_dead_letters:
             total.waiting_dead_letters += account.waiting_dead_letters
             total.dead_letter_wait_reason = account.dead_letter_wait_reason
+        if account.kept_dead_letters:
+            total.kept_dead_letters += account.kept_dead_letters
         for is_dead_letter, counts in ((False, account.removals), (True, account.dead_letters)):
             for count in counts:
                 key = Cause(count.cause), is_dead_letter

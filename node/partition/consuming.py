@@ -7,6 +7,8 @@ records in the subscriptions' accounts.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from operator import attrgetter
 
 from cluster import features
 from node.partition import commands as c
@@ -15,6 +17,9 @@ from node.partition.accounts.account import Cause
 from node.partition.commands.mirrors import is_mirrors_own
 from node.partition.offset_bits import offsets_of, ranges_of
 from node.partition.partition import Partition
+from node.partition.queues.queue import Queue
+from node.partition.queues.redrives import DepartingLetters
+from node.partition.queues.rows import overlap
 from node.partition.queues.update import SettlementOutcome
 from node.partition.queues.update_applier import UpdateApplier
 
@@ -71,14 +76,20 @@ def purge(machine: Partition, command: c.PurgeQueue) -> c.Reply:
         return _UNKNOWN_QUEUE
     position = _clamp_position(machine, command.position)
     pending = queue.pending_records(machine.stable_offset)
+    if command.letters_below and machine.machine_version >= features.OWED_LETTERS:
+        return c.QueueSought(position, _purge_letters(machine, queue, command.letters_below))
     with removals.removing(machine, queue, Cause.PURGE):
-        if command.letters_below and machine.machine_version >= features.OWED_LETTERS:
-            return c.QueueSought(position, queue.discard_dead_letters(command.letters_below))
         if command.spares_leases and machine.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
             queue.purge(position)
     return c.QueueSought(position, pending - queue.pending_records(machine.stable_offset))
+
+
+def _purge_letters(machine: Partition, queue: Queue, end_number: int) -> int:
+    kept = queue.remove_letters(attrgetter("bits"), Cause.PURGE, machine.wall_time_ms)
+    with removals.removing(machine, queue, Cause.PURGE):
+        return kept + queue.discard_dead_letters(end_number)
 
 
 def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
@@ -87,6 +98,10 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
     From machine version 7 on, this partition's own queues stop delivering those that have departed.
     """
     redrives = machine.redrives
+    if isinstance(command, c.Redrive) and command.kept_by:
+        return _begin_kept_redrive(machine, command)
+    if isinstance(command, c.EndRedrive) and redrives.departing and redrives.departing.kept_by:
+        return _end_kept_redrive(machine, command, redrives.departing)
     if isinstance(command, c.Redrive) and machine.compacted:
         removed = machine.compacted.bits(command.base_offset, command.bits.bit_length())
         command = replace(command, bits=command.bits & ~removed)
@@ -104,6 +119,34 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
         _remove_departed(machine, base_offset, departed, cause)
     return reply
+
+
+def _begin_kept_redrive(machine: Partition, command: c.Redrive) -> c.Reply:
+    queue = machine.queues.get(command.kept_by)
+    bits = 0 if queue is None else queue.letters_among(command.base_offset, command.bits)
+    is_free = machine.redrives.departing is None
+    reply = machine.redrives.begin(replace(command, bits=bits), next_offset=machine.stable_offset)
+    if is_free and isinstance(reply, c.Redriven) and not command.subscription_id:
+        _remove_letters(machine, command, Cause.PURGE)
+    return reply
+
+
+def _end_kept_redrive(
+    machine: Partition, command: c.EndRedrive, letters: DepartingLetters
+) -> c.Reply:
+    reply = machine.redrives.end(command)
+    if command.have_arrived and machine.redrives.departing is None:
+        _remove_letters(machine, letters, Cause.REDRIVE)
+    return reply
+
+
+def _remove_letters(
+    machine: Partition, letters: c.Redrive | DepartingLetters, cause: Cause
+) -> None:
+    """Removes dead letters from the queue in which they wait."""
+    if (queue := machine.queues.get(letters.kept_by)) is not None:
+        select = partial(overlap, base=letters.base_offset, bits=letters.bits)
+        queue.remove_letters(select, cause, machine.wall_time_ms, includes_pending=True)
 
 
 def _remove_departed(machine: Partition, base_offset: int, bits: int, cause: Cause) -> None:

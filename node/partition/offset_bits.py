@@ -266,6 +266,17 @@ def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:
         first += count
 
 
+def split_by_block(base: int, bits: int) -> Iterator[tuple[int, int]]:
+    """Yields the number and the bits of each block that has some of these offsets."""
+    number, shift = divmod(base, BLOCK_OFFSETS)
+    bits <<= shift
+    while bits:
+        if part := bits & _FULL:
+            yield number, part
+        bits >>= BLOCK_OFFSETS
+        number += 1
+
+
 def _encode(blocks: list[int]) -> bytes:
     """Encodes a segment. A full block has only a head, and an empty one is omitted."""
     parts = [VERSION_BYTE]

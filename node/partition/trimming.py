@@ -23,7 +23,8 @@ from node.partition.partition import Partition
 
 def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.Outcome:
     """Removes the command's holes and then the records below its first offset, and counts what each
-    subscription loses. It keeps pending dead letters, even those given up after the proposal."""
+    subscription loses. It keeps pending dead letters, even those given up after the proposal. Only
+    a deletion that a client has requested removes kept letters."""
     records_before = machine.count_records()
     former_first = machine.first_offset
     end = max([command.first_offset, *(hole.next_offset for hole in command.holes)])
@@ -35,7 +36,10 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
     pending_before = [
         (queue, queue.pending_records(machine.stable_offset)) for queue in counted_queues
     ]
-    dead_letter_offsets = machine.queues.dead_letter_offsets(machine.machine_version)
+    spares_kept = not command.is_purge or is_mirrors_own(command)
+    dead_letter_offsets = machine.queues.dead_letter_offsets(
+        machine.machine_version, with_kept=spares_kept
+    )
 
     added_holes = []
     for hole in command.holes:
@@ -67,6 +71,9 @@ def trim(machine: Partition, command: c.Trim, cause: Cause | None = None) -> c.O
         if hole.first_offset >= first_offset
     ]
     deletion.count(cause, prefix + holes)
+    if not spares_kept:
+        for queue in machine.queues:
+            queue.remove_kept_within(prefix + holes, cause, machine.wall_time_ms)
     trimmed = c.Trimmed(first_offset, tuple(added_holes), records_before - machine.count_records())
     return trimmed, (trimmed,)
 

@@ -61,6 +61,14 @@ async def test_every_settlement(library, observer):
     assert headers["quorumq-dead-letter-reason"] == "no such account"
 
 
+async def test_a_queue_keeps_a_dead_letter_but_not_a_discarded_record(library, observer):
+    await fill_queue(library, numbered(2))
+    consumer = await library.consumer()
+    await settle(consumer, await receive(consumer), "discard")
+    await settle(consumer, await receive(consumer), "dead_letter")
+    await until_queue_has(observer, library.topic, ack_floor=2, dead_lettering_records=1)
+
+
 async def test_a_retry_without_a_delay_uses_the_backoff(library, observer):
     await fill_queue(library, numbered(1), retry_delay_ms=60_000)
     consumer = await library.consumer()

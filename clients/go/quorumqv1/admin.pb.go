@@ -6209,20 +6209,22 @@ func (x *BrowseRecordsRequest) GetSelector() string {
 }
 
 type BrowsedRecord struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Partition      uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	Offset         uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
-	AppendTimeMs   int64                  `protobuf:"varint,3,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
-	State          RecordState            `protobuf:"varint,4,opt,name=state,proto3,enum=quorumq.v1.RecordState" json:"state,omitempty"`
-	DeliveryCount  uint32                 `protobuf:"varint,5,opt,name=delivery_count,json=deliveryCount,proto3" json:"delivery_count,omitempty"`
-	FailedAttempts uint32                 `protobuf:"varint,6,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
-	DueAtMs        *int64                 `protobuf:"varint,7,opt,name=due_at_ms,json=dueAtMs,proto3,oneof" json:"due_at_ms,omitempty"`
-	SessionId      string                 `protobuf:"bytes,8,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
-	LeaseId        uint64                 `protobuf:"varint,9,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
-	Record         *Record                `protobuf:"bytes,10,opt,name=record,proto3,oneof" json:"record,omitempty"`
-	EntryId        string                 `protobuf:"bytes,11,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Partition        uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset           uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	AppendTimeMs     int64                  `protobuf:"varint,3,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	State            RecordState            `protobuf:"varint,4,opt,name=state,proto3,enum=quorumq.v1.RecordState" json:"state,omitempty"`
+	DeliveryCount    uint32                 `protobuf:"varint,5,opt,name=delivery_count,json=deliveryCount,proto3" json:"delivery_count,omitempty"`
+	FailedAttempts   uint32                 `protobuf:"varint,6,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
+	DueAtMs          *int64                 `protobuf:"varint,7,opt,name=due_at_ms,json=dueAtMs,proto3,oneof" json:"due_at_ms,omitempty"`
+	SessionId        string                 `protobuf:"bytes,8,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	LeaseId          uint64                 `protobuf:"varint,9,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
+	Record           *Record                `protobuf:"bytes,10,opt,name=record,proto3,oneof" json:"record,omitempty"`
+	EntryId          string                 `protobuf:"bytes,11,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
+	DeadLetterReason *string                `protobuf:"bytes,12,opt,name=dead_letter_reason,json=deadLetterReason,proto3,oneof" json:"dead_letter_reason,omitempty"`
+	GivenUpAtMs      *int64                 `protobuf:"varint,13,opt,name=given_up_at_ms,json=givenUpAtMs,proto3,oneof" json:"given_up_at_ms,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *BrowsedRecord) Reset() {
@@ -6330,6 +6332,20 @@ func (x *BrowsedRecord) GetEntryId() string {
 		return x.EntryId
 	}
 	return ""
+}
+
+func (x *BrowsedRecord) GetDeadLetterReason() string {
+	if x != nil && x.DeadLetterReason != nil {
+		return *x.DeadLetterReason
+	}
+	return ""
+}
+
+func (x *BrowsedRecord) GetGivenUpAtMs() int64 {
+	if x != nil && x.GivenUpAtMs != nil {
+		return *x.GivenUpAtMs
+	}
+	return 0
 }
 
 type BrowseRecordsResponse struct {
@@ -6673,6 +6689,7 @@ type RedriveRequest struct {
 	DestinationTopic        string                 `protobuf:"bytes,13,opt,name=destination_topic,json=destinationTopic,proto3" json:"destination_topic,omitempty"`
 	DestinationSubscription string                 `protobuf:"bytes,14,opt,name=destination_subscription,json=destinationSubscription,proto3" json:"destination_subscription,omitempty"`
 	AllowedTopics           []string               `protobuf:"bytes,15,rep,name=allowed_topics,json=allowedTopics,proto3" json:"allowed_topics,omitempty"`
+	KeptBy                  string                 `protobuf:"bytes,30,opt,name=kept_by,json=keptBy,proto3" json:"kept_by,omitempty"`
 	Consent                 []byte                 `protobuf:"bytes,16,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
@@ -6811,6 +6828,13 @@ func (x *RedriveRequest) GetAllowedTopics() []string {
 		return x.AllowedTopics
 	}
 	return nil
+}
+
+func (x *RedriveRequest) GetKeptBy() string {
+	if x != nil {
+		return x.KeptBy
+	}
+	return ""
 }
 
 func (x *RedriveRequest) GetConsent() []byte {
@@ -9609,6 +9633,7 @@ type SummarizeDeadLettersRequest struct {
 	DeadLetterTopic string                 `protobuf:"bytes,1,opt,name=dead_letter_topic,json=deadLetterTopic,proto3" json:"dead_letter_topic,omitempty"`
 	PageToken       string                 `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	ListLetters     bool                   `protobuf:"varint,3,opt,name=list_letters,json=listLetters,proto3" json:"list_letters,omitempty"`
+	KeptBy          string                 `protobuf:"bytes,4,opt,name=kept_by,json=keptBy,proto3" json:"kept_by,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -9662,6 +9687,13 @@ func (x *SummarizeDeadLettersRequest) GetListLetters() bool {
 		return x.ListLetters
 	}
 	return false
+}
+
+func (x *SummarizeDeadLettersRequest) GetKeptBy() string {
+	if x != nil {
+		return x.KeptBy
+	}
+	return ""
 }
 
 type DeadLetterGroup struct {
@@ -12735,7 +12767,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_partitionB\x06\n" +
 	"\x04_keyB\x0f\n" +
 	"\r_header_valueB\b\n" +
-	"\x06_start\"\xaa\x03\n" +
+	"\x06_start\"\xb1\x04\n" +
 	"\rBrowsedRecord\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12$\n" +
@@ -12749,10 +12781,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\blease_id\x18\t \x01(\x04R\aleaseId\x12/\n" +
 	"\x06record\x18\n" +
 	" \x01(\v2\x12.quorumq.v1.RecordH\x01R\x06record\x88\x01\x01\x12\x19\n" +
-	"\bentry_id\x18\v \x01(\tR\aentryIdB\f\n" +
+	"\bentry_id\x18\v \x01(\tR\aentryId\x121\n" +
+	"\x12dead_letter_reason\x18\f \x01(\tH\x02R\x10deadLetterReason\x88\x01\x01\x12(\n" +
+	"\x0egiven_up_at_ms\x18\r \x01(\x03H\x03R\vgivenUpAtMs\x88\x01\x01B\f\n" +
 	"\n" +
 	"_due_at_msB\t\n" +
-	"\a_record\"t\n" +
+	"\a_recordB\x15\n" +
+	"\x13_dead_letter_reasonB\x11\n" +
+	"\x0f_given_up_at_ms\"t\n" +
 	"\x15BrowseRecordsResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.quorumq.v1.BrowsedRecordR\arecords\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"F\n" +
@@ -12779,7 +12815,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15CancelRecordsResponse\x122\n" +
 	"\aresults\x18\x01 \x03(\v2\x18.quorumq.v1.CancelResultR\aresults\x124\n" +
 	"\x16discarded_dead_letters\x18\x02 \x01(\x04R\x14discardedDeadLetters\x12\x1a\n" +
-	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xc9\x05\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xe2\x05\n" +
 	"\x0eRedriveRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12!\n" +
 	"\fsource_topic\x18\x02 \x01(\tR\vsourceTopic\x12/\n" +
@@ -12797,7 +12833,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fsubscription\x18\f \x01(\tR\fsubscription\x12+\n" +
 	"\x11destination_topic\x18\r \x01(\tR\x10destinationTopic\x129\n" +
 	"\x18destination_subscription\x18\x0e \x01(\tR\x17destinationSubscription\x12%\n" +
-	"\x0eallowed_topics\x18\x0f \x03(\tR\rallowedTopics\x12\x18\n" +
+	"\x0eallowed_topics\x18\x0f \x03(\tR\rallowedTopics\x12\x17\n" +
+	"\akept_by\x18\x1e \x01(\tR\x06keptBy\x12\x18\n" +
 	"\aconsent\x18\x10 \x01(\fR\aconsentB\x19\n" +
 	"\x17_source_subscription_idB\x06\n" +
 	"\x04_keyB\f\n" +
@@ -13067,12 +13104,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fscanned_records\x18\x04 \x01(\x04R\x0escannedRecords\x12+\n" +
 	"\x11remaining_records\x18\x05 \x01(\x04R\x10remainingRecords\x12,\n" +
 	"\x05error\x18\x06 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
-	"\x06_error\"\x8b\x01\n" +
+	"\x06_error\"\xa4\x01\n" +
 	"\x1bSummarizeDeadLettersRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\x12!\n" +
-	"\flist_letters\x18\x03 \x01(\bR\vlistLetters\"\x97\x02\n" +
+	"\flist_letters\x18\x03 \x01(\bR\vlistLetters\x12\x17\n" +
+	"\akept_by\x18\x04 \x01(\tR\x06keptBy\"\x97\x02\n" +
 	"\x0fDeadLetterGroup\x12!\n" +
 	"\fsource_topic\x18\x01 \x01(\tR\vsourceTopic\x12/\n" +
 	"\x13source_subscription\x18\x02 \x01(\tR\x12sourceSubscription\x12\x16\n" +

@@ -2516,6 +2516,7 @@ type DeadLetter struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	Headers       []*Header              `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
+	Discard       bool                   `protobuf:"varint,3,opt,name=discard,proto3" json:"discard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2562,6 +2563,13 @@ func (x *DeadLetter) GetHeaders() []*Header {
 		return x.Headers
 	}
 	return nil
+}
+
+func (x *DeadLetter) GetDiscard() bool {
+	if x != nil {
+		return x.Discard
+	}
+	return false
 }
 
 type Extend struct {
@@ -4838,11 +4846,12 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x05Retry\x12\x1e\n" +
 	"\bdelay_ms\x18\x01 \x01(\x03H\x00R\adelayMs\x88\x01\x01\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reasonB\v\n" +
-	"\t_delay_ms\"R\n" +
+	"\t_delay_ms\"l\n" +
 	"\n" +
 	"DeadLetter\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12,\n" +
-	"\aheaders\x18\x02 \x03(\v2\x12.quorumq.v1.HeaderR\aheaders\"=\n" +
+	"\aheaders\x18\x02 \x03(\v2\x12.quorumq.v1.HeaderR\aheaders\x12\x18\n" +
+	"\adiscard\x18\x03 \x01(\bR\adiscard\"=\n" +
 	"\x06Extend\x12\x19\n" +
 	"\blease_ms\x18\x01 \x01(\x03R\aleaseMs\x12\x18\n" +
 	"\areclaim\x18\x02 \x01(\bR\areclaim\"\x8e\x03\n" +

@@ -1106,6 +1106,7 @@ type MessageAccount struct {
 	Unaccounted          uint64                 `protobuf:"varint,13,opt,name=unaccounted,proto3" json:"unaccounted,omitempty"`
 	WaitingDeadLetters   *uint64                `protobuf:"varint,14,opt,name=waiting_dead_letters,json=waitingDeadLetters,proto3,oneof" json:"waiting_dead_letters,omitempty"`
 	DeadLetterWaitReason *string                `protobuf:"bytes,15,opt,name=dead_letter_wait_reason,json=deadLetterWaitReason,proto3,oneof" json:"dead_letter_wait_reason,omitempty"`
+	KeptDeadLetters      *uint64                `protobuf:"varint,16,opt,name=kept_dead_letters,json=keptDeadLetters,proto3,oneof" json:"kept_dead_letters,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -1243,6 +1244,13 @@ func (x *MessageAccount) GetDeadLetterWaitReason() string {
 		return *x.DeadLetterWaitReason
 	}
 	return ""
+}
+
+func (x *MessageAccount) GetKeptDeadLetters() uint64 {
+	if x != nil && x.KeptDeadLetters != nil {
+		return *x.KeptDeadLetters
+	}
+	return 0
 }
 
 type QueueActivity struct {
@@ -2173,7 +2181,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x05cause\x18\x01 \x01(\x0e2\x18.quorumq.v1.RemovalCauseR\x05cause\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x1c\n" +
 	"\n" +
-	"last_at_ms\x18\x03 \x01(\x03R\blastAtMs\"\xf5\x04\n" +
+	"last_at_ms\x18\x03 \x01(\x03R\blastAtMs\"\xbc\x05\n" +
 	"\x0eMessageAccount\x12\x19\n" +
 	"\bsince_ms\x18\x01 \x01(\x03R\asinceMs\x12\x1d\n" +
 	"\n" +
@@ -2191,9 +2199,11 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\bfiltered\x18\f \x01(\x04R\bfiltered\x12 \n" +
 	"\vunaccounted\x18\r \x01(\x04R\vunaccounted\x125\n" +
 	"\x14waiting_dead_letters\x18\x0e \x01(\x04H\x00R\x12waitingDeadLetters\x88\x01\x01\x12:\n" +
-	"\x17dead_letter_wait_reason\x18\x0f \x01(\tH\x01R\x14deadLetterWaitReason\x88\x01\x01B\x17\n" +
+	"\x17dead_letter_wait_reason\x18\x0f \x01(\tH\x01R\x14deadLetterWaitReason\x88\x01\x01\x12/\n" +
+	"\x11kept_dead_letters\x18\x10 \x01(\x04H\x02R\x0fkeptDeadLetters\x88\x01\x01B\x17\n" +
 	"\x15_waiting_dead_lettersB\x1a\n" +
-	"\x18_dead_letter_wait_reason\"\xbd\x01\n" +
+	"\x18_dead_letter_wait_reasonB\x14\n" +
+	"\x12_kept_dead_letters\"\xbd\x01\n" +
 	"\rQueueActivity\x126\n" +
 	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
 	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +

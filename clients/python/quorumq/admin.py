@@ -622,6 +622,7 @@ class Admin(ServiceCalls):
         discard: bool = False,
         unsettled_in: str = "",
         destination: tuple[str, str] | None = None,
+        kept_by: str = "",
     ) -> pb.Operation:
         """Starts an operation that returns each dead letter, once, to its source subscription.
 
@@ -630,10 +631,10 @@ class Admin(ServiceCalls):
             reason, reason_contains: Select by the exact reason, or by a part of it.
             records: Selects 1 to 1,000 (partition, offset) pairs of the dead-letter topic.
             max_records, records_per_s_max: Limit the number and the rate. 0 means no limit.
-            dry_run: Whether to only count the dead letters, in the operation's `steps_done`.
-            discard: Whether to delete them instead.
+            dry_run, discard: Whether to only count them, in `steps_done`, or to delete them.
             unsettled_in: Selects the unsettled records of this queue of the dead-letter topic.
             destination: A (topic, queue subscription) pair to use instead of the sources.
+            kept_by: Selects the dead letters that stay in this queue subscription of the topic.
 
         Raises:
             FeatureNotEnabled: The node is too old for `reason` or `records`.
@@ -651,6 +652,7 @@ class Admin(ServiceCalls):
             dry_run=dry_run,
             discard=discard,
             subscription=unsettled_in,
+            kept_by=kept_by,
         )
         if destination is not None:
             request.destination_topic, request.destination_subscription = destination
@@ -688,15 +690,20 @@ class Admin(ServiceCalls):
         max_records: int = 200_000,
         page_token: str = "",
         list_letters: bool = False,
+        kept_by: str = "",
     ) -> pb.SummarizeDeadLettersResponse:
         """Counts dead letters by reason and origin, largest group first.
 
         It reads pages until it has seen `max_records` records. If the topic has more, the result
         has a `next_page_token`. Dead letters that the topic's queue has settled are left out. With
-        `list_letters`, the result also has the position of each dead letter.
+        `list_letters`, the result also has the position of each dead letter. With `kept_by`, it
+        counts the dead letters that stay in that queue subscription of the topic.
         """
         request = pb.SummarizeDeadLettersRequest(
-            dead_letter_topic=dead_letter_topic, page_token=page_token, list_letters=list_letters
+            dead_letter_topic=dead_letter_topic,
+            page_token=page_token,
+            list_letters=list_letters,
+            kept_by=kept_by,
         )
         pages: list[pb.SummarizeDeadLettersResponse] = []
         while True:

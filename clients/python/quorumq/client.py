@@ -432,8 +432,8 @@ class Client:
 
         Args:
             receipts: Receipts that `pull` returned, in this process or another.
-            outcome: "ack", "release", "retry" or "dead_letter". Each has the effect of the
-                `ConsumedRecord` method of that name.
+            outcome: "ack", "release", "retry", "dead_letter" or "discard". Each has the effect of
+                the `ConsumedRecord` method of that name.
             delay_ms: The delay of a retry. The default is the subscription's backoff.
             reason: A description of the failure, for "retry" and "dead_letter".
             timeout_ms: How long to retry the request.

@@ -194,7 +194,7 @@ class ConsumedRecord(NamedTuple):
         self.held.settle(self, OTHERWISE, action)
 
     def dead_letter(self, *, reason: str = "", headers: Headers = ()) -> None:
-        """Moves the record to the queue's dead-letter topic, or drops it if none is configured.
+        """Moves the record to the queue's dead-letter target. A queue without one keeps it.
 
         Args:
             reason: A description of the failure for operators, truncated to 1,000 bytes.
@@ -212,6 +212,15 @@ class ConsumedRecord(NamedTuple):
                 f" {LETTER_HEADERS_MAX} of {LETTER_HEADERS_BYTES_MAX} bytes together"
             )
         letter.reason = cut_reason(reason)
+        self.held.settle(self, OTHERWISE, Action(dead_letter=letter))
+
+    def discard(self) -> None:
+        """Removes the record from its queue for good, without making it a dead letter.
+
+        Raises:
+            FeatureNotEnabled: The subscription is a stream, where `ack` skips a record.
+        """
+        letter = messaging_pb2.DeadLetter(discard=True)
         self.held.settle(self, OTHERWISE, Action(dead_letter=letter))
 
     def extend(self, lease_ms: Duration | None = None) -> None:

@@ -15,7 +15,7 @@ from quorumq.settling import DONE
 from quorumq.v1 import messaging_pb2, records_pb2
 from quorumq.v1.columns_pb2 import OpaqueDelivery
 
-Outcome = Literal["ack", "release", "retry", "dead_letter"]
+Outcome = Literal["ack", "release", "retry", "dead_letter", "discard"]
 
 
 class PulledRecord(NamedTuple):
@@ -99,6 +99,8 @@ async def settle(
         case "dead_letter":
             letter = messaging_pb2.DeadLetter(reason=cut_reason(reason))
             settlement.dead_letter.CopyFrom(letter)
+        case "discard":
+            settlement.dead_letter.discard = True
         case _:
             raise ValueError(f"an outcome is one of {get_args(Outcome)}, not {outcome!r}")
     request = messaging_pb2.AckRequest(settlements=[settlement])

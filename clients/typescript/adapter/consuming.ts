@@ -47,6 +47,7 @@ export const consumerHandlers: Handlers = {
   async "record.settle"({ token, action, delayMs, reason, headers, leaseMs, confirm }: Command & Overloaded) {
     const record = records.named(token);
     if (action === "retry") record.retry({ delayMs, reason });
+    else if (action === "discard") record.discard();
     else if (action === "dead_letter") record.deadLetter({ reason, headers: headers?.map(toHeader) });
     else if (action === "extend") record.extend(leaseMs);
     else record[action]();

@@ -42,7 +42,7 @@ export interface Command {
   wait?: boolean;
   recordsMax: number;
   concurrency: number;
-  action: "ack" | "release" | "retry" | "dead_letter" | "extend";
+  action: "ack" | "release" | "retry" | "dead_letter" | "discard" | "extend";
   failure?: string;
   delayMs?: number;
   leaseMs?: number;

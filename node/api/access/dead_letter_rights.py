@@ -26,8 +26,8 @@ _REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription"
 
 def redrive_source_rights(request: RedriveRequest, context: RequestContext) -> Iterator[Permission]:
     """Yields the rights to return dead letters to their sources. A request that does not restrict
-    the sources may write to any topic."""
-    if request.discard or request.dry_run or request.destination_topic:
+    the sources may write to any topic. Kept letters return to the queue that keeps them."""
+    if request.discard or request.dry_run or request.destination_topic or request.kept_by:
         return
     if request.allowed_topics:
         yield from AccessRule(Action.PRODUCE, "allowed_topics")(request, context)
@@ -43,7 +43,7 @@ def admit_redrive(admission: Admission, topic: str, arguments: bytes) -> None:
     context = author_context(admission, stored.author, stored.user_number)
     request = decode_arguments(arguments)
     needed = (
-        Permission(Action.ADMIN, topic),
+        Permission(Action.ADMIN, topic, request.kept_by or None),
         *REDRIVE_DESTINATION(request, context),
         *redrive_source_rights(request, context),
     )

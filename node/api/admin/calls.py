@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
+from cluster.controller.model import OperationKind
 from node.api.access import dead_letter_rights
 from node.api.access.admission import AS_REFUSALS, Admission, Q, R, Serve
 from node.api.access.authors import authorship_of
@@ -42,6 +43,7 @@ from node.api.topics.definitions import DefinitionsApi
 from node.api.topics.group_deletion import delete_consumer_group
 from node.api.topics.topology import TopologyApi
 from node.base.rpc.call import Deadline
+from node.delivery.dead_letters.selection import decode_arguments
 from node.messaging.routing.barrier import TopologyBarrier
 from node.store.metadata.catalog_access import FRESH_S
 from quorumq.v1 import admin_pb2 as pb
@@ -207,7 +209,7 @@ class AdminApi:
         self.summarize_dead_letters = download(
             "SummarizeDeadLetters",
             service.dead_letters.summarize,
-            AccessRule(Action.CONSUME, "dead_letter_topic"),
+            AccessRule(Action.CONSUME, "dead_letter_topic", "kept_by"),
         )
 
     def _add_cluster_calls(self, service: AdminService, admission: Admission) -> None:
@@ -294,7 +296,9 @@ class AdminApi:
         """Requires the action on the operation's topic, or on the cluster if it has none."""
         operation = self._catalog.operation(request.operation_id)
         topic_name = operation.owner_name if operation else ""
-        on_topic = Permission(action, topic_name or None)
+        is_redrive = operation is not None and operation.kind == OperationKind.REDRIVE
+        kept_by = decode_arguments(operation.arguments).kept_by if operation and is_redrive else ""
+        on_topic = Permission(action, topic_name or None, kept_by or None)
         # A denial names the cluster, so that it does not reveal the topic.
         yield on_topic if context.has(on_topic) else Permission(action, effects=(on_topic,))
 
@@ -358,7 +362,7 @@ def _redrive_topic_rule(
 ) -> Iterator[Permission]:
     """A request with a selection names its dead-letter topic there."""
     prefix = "selection." if request.HasField("selection") else ""
-    yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic")(request, context)
+    yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic", "kept_by")(request, context)
 
 
 def _alter_topic_rule(

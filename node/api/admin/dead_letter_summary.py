@@ -1,6 +1,7 @@
 """Implements SummarizeDeadLetters, which counts dead letters by reason and origin.
 
-Only the *pending* records of a dead-letter topic count: those neither redriven nor settled.
+Only the *pending* records of a dead-letter topic count: those neither redriven nor settled. With
+`kept_by`, it counts the letters that stay in a queue instead.
 """
 
 from __future__ import annotations
@@ -8,17 +9,21 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from cluster import features
 from node.api.admin.scans import BATCH_COST_BYTES, STEP_S, scan_page
 from node.base.records.batches import records_of
 from node.base.rpc.call import Call, Deadline
-from node.base.work.pace import pause_if_due
+from node.base.rpc.errors import bad_request
+from node.base.work.pace import paced, pause_if_due
+from node.delivery.dead_letters.kept import KeptLetters
 from node.delivery.dead_letters.letters import Letter, may_be_letter
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer
-from node.partition.offset_bits import offsets_of
+from node.partition.offset_bits import lowest, offsets_of
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, topic_deleted
+from node.store.metadata.topics.model import SubscriptionKind, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.v1 import monitoring_pb2 as own
@@ -48,6 +53,8 @@ class DeadLetterSummaries:
         """Returns the groups of one page of the topic."""
         deadline = Deadline.of(call)
         topic = await self._access.topic(request.dead_letter_topic, None, deadline)
+        if request.kept_by:
+            await require_kept_letters(self._router, self._access, topic, request.kept_by, deadline)
         tally = _Tally()
         answers = await scan_page(
             self._router,
@@ -57,6 +64,7 @@ class DeadLetterSummaries:
                 records_max=RECORDS_PER_PAGE,
                 bytes_max=BYTES_PER_PAGE,
                 lists_letters=request.list_letters,
+                kept_by=request.kept_by,
             ),
             tally.response,
             partitions=range(topic.partitions),
@@ -126,6 +134,8 @@ async def _scan(
     catalog: TopicCatalog, local: LocalReplica, request: own.ScanRequest
 ) -> own.ScanResponse:
     """Tallies a partition's pending dead letters, one batch at a time, until a limit is reached."""
+    if request.kept_by:
+        return await _count_kept(KeptLetters(catalog, local, request.kept_by), local.partition)
     store = local.store
     tally = _Tally()
     deadline = Deadline(STEP_S)
@@ -174,6 +184,40 @@ async def _scan(
         remaining_records=store.machine.count_records(position),
     )
     return own.ScanResponse(range=scanned, scanned_bytes=scanned_bytes, summary=tally.finish())
+
+
+async def _count_kept(kept: KeptLetters, partition: int) -> own.ScanResponse:
+    """Tallies all letters that stay in a queue, for which it reads no record."""
+    tally = _Tally()
+    async for row, bits in paced(kept.rows()):
+        letter = kept.letter_of(row)
+        group = pb.DeadLetterGroup(
+            source_topic=letter.topic,
+            source_subscription=letter.subscription,
+            reason=letter.reason,
+            record_count=bits.bit_count(),
+            first_at_ms=letter.at_ms,
+            last_at_ms=letter.at_ms,
+        )
+        for offset in offsets_of(row.base_offset, lowest(bits, EXAMPLES_MAX)):
+            group.examples.add(partition=partition, offset=offset)
+        tally.add(group)
+    return own.ScanResponse(range=pb.ScannedRange(partition=partition), summary=tally.finish())
+
+
+async def require_kept_letters(
+    router: PartitionRouter,
+    access: CatalogAccess,
+    topic: Topic,
+    subscription: str,
+    deadline: Deadline,
+) -> None:
+    """Raises RequestRefused unless the `kept_by` of a request names a queue, and every node knows
+    that field."""
+    await router.ensure_cluster_version(features.KEPT_LETTERS)
+    _, row = await access.subscription(topic.name, subscription, None, deadline)
+    if row.kind is not SubscriptionKind.QUEUE:
+        raise bad_request("kept_by", f"{subscription} is of kind STREAM, not QUEUE")
 
 
 def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from cluster import features
 from cluster.controller import commands as c
 from cluster.controller.model import Operation, OperationKind, OperationState
-from node.api.admin.dead_letter_summary import DeadLetterSummaries
+from node.api.admin.dead_letter_summary import DeadLetterSummaries, require_kept_letters
 from node.api.admin.operations import AdminOperations
 from node.api.admin.scans import OFFSET_MAX
 from node.base.background.timing import RETRY_S, poll_until
@@ -66,6 +66,10 @@ class AdminRedrives:
         else:
             topic = await self.access.topic(request.dead_letter_topic, None, deadline)
         require_writable(self.access.catalog, topic.number)
+        if request.kept_by:
+            if request.subscription:
+                raise bad_request("kept_by", "cannot be combined with subscription")
+            await require_kept_letters(self.router, self.access, topic, request.kept_by, deadline)
         resolved = pb.RedriveRequest()  # the request with full names, as the operation stores it
         resolved.CopyFrom(request)
         resolved.dead_letter_topic = topic.name

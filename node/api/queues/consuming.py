@@ -42,7 +42,12 @@ from node.messaging.queues.replicated.queue import ReplicatedQueue
 from node.messaging.queues.replicated.views import BrokerCall
 from node.messaging.queues.streams.options import FROM_NEXT, StreamOptions
 from node.messaging.queues.streams.queue import StreamQueue
-from node.partition.queues.update import DEFAULT_TARGET_PREFIX, DISCARDED_EXPIRED
+from node.partition.queues.update import (
+    DEFAULT_TARGET_PREFIX,
+    DISCARDED_EXPIRED,
+    KEEP_PREFIX,
+    REJECTED,
+)
 from node.store.metadata.topics.model import Topic
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import Latest, StartPosition
@@ -51,6 +56,8 @@ __all__ = [
     "DEFAULT_TARGET_PREFIX",
     "DELIVERY_FAILED",
     "DISCARDED_EXPIRED",
+    "KEEP_PREFIX",
+    "REJECTED",
     "UNREADABLE_REASONS",
     "ConsumerConflict",
     "ConsumingApi",

@@ -24,7 +24,8 @@ _RARE_TERMS = (
     ("(filtered out)", "filtered"),
 )
 DISCARD_ADVICE = (
-    "`quorumq queue purge NAME --dead-letters` or `quorumq subscription purge TOPIC NAME"
+    "`quorumq dlq list TOPIC` shows waiting dead letters, and `quorumq dlq redrive TOPIC` retries"
+    " them. `quorumq queue purge NAME --dead-letters` or `quorumq subscription purge TOPIC NAME"
     " --dead-letters` discards waiting dead letters"
 )
 _CAUSE_COLUMNS = tuple((name, name) for name in ("cause", "outcome", "messages", "last"))

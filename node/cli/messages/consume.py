@@ -66,6 +66,14 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # In effect no limit. A command can use tim
     help="Receive only the records of a queue that match this SQL-92 condition on headers, such as"
     " \"region = 'eu'\". The others stay for other consumers.",
 )
+@click.option(
+    "--discard-on",
+    "discard_codes",
+    type=click.IntRange(1, 125),
+    multiple=True,
+    metavar="CODE",
+    help="With --exec, discard the record if the command exits with this code. Repeatable.",
+)
 @option.flag("--value", "value_only", help="Print only the values, one per line.")
 def command(
     topic: str,
@@ -75,6 +83,7 @@ def command(
     concurrency: int,
     count: int | None,
     idle_s: float | None,
+    discard_codes: tuple[int, ...],
     value_only: bool,
     **consumer_options: Any,
 ) -> None:
@@ -89,14 +98,14 @@ def command(
 
     Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
     126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
-    other code dead-letters the record, or discards it if there is no dead-letter topic; on a stream
-    subscription it stops the consumer, as 126 always does there.
+    other code dead-letters the record, which a queue without a dead-letter target keeps; on a
+    stream subscription it stops the consumer, as 126 always does there.
 
     Unsettled records are released on exit, which does not count as a failed attempt. The exception
     is a subscription with count_every_delivery, such as a named queue. There it counts for the
     records that were printed or passed to a command. Nothing is fetched beyond --count.
     """
-    _check_exec(shell_command, ack)
+    _check_exec(shell_command, ack, discard_codes)
     settings = current_settings()
 
     async def work(client: Client) -> None:
@@ -115,7 +124,7 @@ def command(
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, consumer.stop)
             idle = IdleWatch(client, consumer, idle_s=idle_s, timeout_s=settings.timeout_s)
             if shell_command is not None:
-                await Commands(client, consumer, shell_command, count, idle=idle).run(concurrency)
+                await Commands(consumer, shell_command, count, idle, discard_codes).run(concurrency)
             else:
                 printer = Printer(VALUE if value_only else settings.output)
                 try:
@@ -126,7 +135,9 @@ def command(
     change(work)
 
 
-def _check_exec(shell_command: str | None, ack: str) -> None:
+def _check_exec(shell_command: str | None, ack: str, discard_codes: tuple[int, ...]) -> None:
+    if shell_command is None and discard_codes:
+        raise click.UsageError("--discard-on needs --exec")
     if shell_command is not None and ack == "none":
         raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
     if shell_command is not None and not shell_command.strip():
@@ -263,16 +274,15 @@ def _report(consumer: Consumer, error: QuorumqError) -> None:
 class Commands:
     """Runs a shell command for each record, and settles the record by the exit code."""
 
-    client: Client
     consumer: Consumer
     command: str
     count: int | None
     idle: IdleWatch
+    discard_codes: tuple[int, ...] = ()
     _started_count: int = 0
     _running_count: int = 0
     _changed: asyncio.Event = field(default_factory=asyncio.Event)  # A command began or ended.
     _failure: failures.CommandFailed | None = None
-    _has_dead_letters: bool | None = None  # It is looked up when first needed.
 
     async def run(self, concurrency: int) -> None:
         """Raises CommandFailed where the command can not be run."""
@@ -302,6 +312,7 @@ class Commands:
             self._changed.set()
             if self.count is not None:
                 _expect_only(self.consumer, self.count - self._started_count + self._running_count)
+        is_temporary = exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED
         # Only failures are settled here. After exit code 0, `Consumer.run` acknowledges the record.
         if may_be_too_large and record.held.lease_id:  # Only the records of a queue have a lease.
             # Stopping would let this record stop every consumer that receives it.
@@ -318,33 +329,28 @@ class Commands:
                     " argument; read the value from standard input instead"
                 )
             self._release_and_fail(record, "USAGE", text)
-        elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
+        elif is_temporary and exit_code not in self.discard_codes:
             record.retry(reason=f"exit code {exit_code}")
         elif exit_code:
             try:
-                record.dead_letter(reason=f"exit code {exit_code}")
+                self._give_up(record, exit_code)
             except FeatureNotEnabled as error:  # A stream subscription has no dead letters.
                 text = (
                     f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
                     f" {error.message}. Exit code {RETRY} tries it again"
                 )
                 self._release_and_fail(record, error.reason, text)
-            else:
-                await self._warn_if_discarded(record, exit_code)
 
-    async def _warn_if_discarded(self, record: ConsumedRecord, exit_code: int) -> None:
-        """Warns, because a mere bug in the command also leads here."""
-        topic = self.consumer.topic
-        subscription = self.consumer.subscription
-        if self._has_dead_letters is None:
-            rows = await self.client.admin.list_subscriptions(topic)
-            named = [row.name for row in rows if row.config.dead_letter_topic]
-            self._has_dead_letters = subscription in named
-        if not self._has_dead_letters:
-            failures.warn(
-                f"the command ended with {exit_code} at {record.partition}:{record.offset}, and"
-                f" {subscription} has no dead-letter topic: the record does not come again"
-            )
+    def _give_up(self, record: ConsumedRecord, exit_code: int) -> None:
+        """Warns of a dead letter, because a mere bug in the command also leads here."""
+        if exit_code in self.discard_codes:
+            record.discard()
+            return
+        record.dead_letter(reason=f"exit code {exit_code}")
+        failures.warn(
+            f"the command ended with {exit_code} at {record.partition}:{record.offset}, so the"
+            " record becomes a dead letter; see `quorumq dlq`"
+        )
 
     def _release_and_fail(self, record: ConsumedRecord, reason: str, message: str) -> None:
         record.held.release_unseen(record)  # In a queue, the command has not run.

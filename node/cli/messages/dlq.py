@@ -15,7 +15,8 @@ from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.numbers import limit_option
-from node.cli.framework.output import as_dict, record_dict
+from node.cli.framework.output import as_dict, record_dict, shown
+from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.operations import operate, wait_option
 from quorumq import Client, Reader, Record
@@ -60,12 +61,22 @@ _filters = session.options(
     click.option("--key", help="Select dead letters with this key."),
     option.positive("--count", help="Maximum number of dead letters."),
 )
+_kept_by = click.option(
+    "--kept-by",
+    metavar="SUBSCRIPTION",
+    shell_complete=complete_subscription,
+    help="Select the dead letters that this queue of the topic keeps. By default, those that any"
+    " queue keeps are selected, unless the topic is a dead-letter target.",
+)
 _dry_run = option.flag("--dry-run", help="Count matching dead letters without changing them.")
 
 
 @click.group("dlq", cls=CommandGroup)
 def command() -> None:
-    """List, summarize, redrive and purge dead letters."""
+    """List, summarize, redrive and purge dead letters.
+
+    Name the dead-letter topic or queue that has received them, or the queue that keeps its own.
+    """
 
 
 async def _warn_of_delays(client: Client, topic: str) -> bool:
@@ -89,11 +100,14 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
 @command.command("list")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @limit_option("--count", default=100, help="Maximum number of dead letters to show.")
-def list_letters(dead_letter_topic: str, count: int) -> None:
+@_kept_by
+def list_letters(dead_letter_topic: str, count: int, kept_by: str | None) -> None:
     """List unsettled dead letters with their source and failure reason."""
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
         """Returns the dead letters, and the number of other records in their topic."""
+        if keepers := await keepers_of(client, dead_letter_topic, kept_by):
+            return await list_kept(client, dead_letter_topic, keepers, count), 0
         await _warn_of_delays(client, dead_letter_topic)
         reader = partial(
             client.reader,
@@ -189,10 +203,10 @@ def _letter_dict(record: Record) -> dict[str, Any] | None:
     } or _death_notes(record)
     if not notes:
         return None
-    shown = record_dict(record)
-    del shown["topic"]
+    row = record_dict(record)
+    del row["topic"]
     renamed = {"partition": "source_partition", "offset": "source_offset"}
-    return shown | {renamed.get(name, name): value for name, value in notes.items()}
+    return row | {renamed.get(name, name): value for name, value in notes.items()}
 
 
 def _death_notes(record: Record) -> dict[str, Any]:
@@ -224,10 +238,13 @@ def _death_notes(record: Record) -> dict[str, Any]:
     help="Stop at the end of the page that reaches this many records.",
 )
 @option.text("--page-token", help="Continue the summary that printed this token.")
-def summary(dead_letter_topic: str, **paging: Any) -> None:
+@_kept_by
+def summary(dead_letter_topic: str, kept_by: str | None, **paging: Any) -> None:
     """Count unsettled dead letters by source and failure reason."""
 
     async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
+        if keepers := await keepers_of(client, dead_letter_topic, kept_by):
+            return await summarize_kept(client, dead_letter_topic, keepers)
         await _warn_of_delays(client, dead_letter_topic)
         return await client.admin.summarize_dead_letters(dead_letter_topic, **paging)
 
@@ -259,6 +276,7 @@ def summary(dead_letter_topic: str, **paging: Any) -> None:
 @command.command("redrive")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
+@_kept_by
 @option.positive("--rate", default=None, help="Maximum records per second.")
 @click.option(
     "--unsettled-in",
@@ -287,6 +305,7 @@ def redrive(**given: Any) -> None:
 @command.command("purge")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
+@_kept_by
 @_dry_run
 @session.yes_option
 @wait_option
@@ -307,6 +326,19 @@ def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
         session.confirm(
             yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?"
         )
+
+
+def _keeper(topic: str, filters: dict[str, Any]) -> str:
+    """Returns the queue whose kept letters a redrive or a purge selects, or an empty name."""
+    if filters.get("unsettled_in") and filters["kept_by"] is None:
+        return ""
+    keepers = session.run(lambda client: keepers_of(client, topic, filters["kept_by"]))
+    if filters["subscription"] in keepers:
+        return str(filters["subscription"])
+    if len(keepers) > 1:
+        names = shown(", ".join(keepers))
+        raise click.UsageError(f"several queues keep dead letters; --kept-by selects one: {names}")
+    return keepers[0] if keepers else ""
 
 
 def _redrive_or_purge(
@@ -331,6 +363,7 @@ def _redrive_or_purge(
         session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
     ]
     _confirm_move(dead_letter_topic, discard=discard, yes=yes or dry_run)
+    kept_by = _keeper(dead_letter_topic, filters)
 
     async def start(client: Client) -> pb.Operation:
         return await client.admin.redrive(
@@ -347,6 +380,7 @@ def _redrive_or_purge(
             discard=discard,
             unsettled_in=filters.get("unsettled_in") or "",
             destination=filters.get("destination"),
+            kept_by=kept_by,
         )
 
     if dry_run:

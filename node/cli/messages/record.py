@@ -106,7 +106,7 @@ def browse(
     """List a queue's unsettled records without consuming them.
 
     A record is waiting (ready for a consumer), leased (held by a consumer), delayed (scheduled for
-    later delivery or a retry) or dead-lettering (being moved to the dead-letter topic).
+    later delivery or a retry) or dead-lettering (given up, and kept or being moved).
     """
     name, equals, value = (header or "").partition("=")
     if header is not None and not name:

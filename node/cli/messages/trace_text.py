@@ -19,7 +19,7 @@ _RANGES_MAX = 10
 _STATES = {
     pb.TRACE_STATE_WAITING: "waiting",
     pb.TRACE_STATE_LEASED: "leased",
-    pb.TRACE_STATE_DEAD_LETTERING: "given up, not yet in the dead-letter topic",
+    pb.TRACE_STATE_DEAD_LETTERING: "given up, and still in its queue",
     pb.TRACE_STATE_DEAD_LETTERED: "dead-lettered",
     pb.TRACE_STATE_REDRIVEN: "redriven",
     pb.TRACE_STATE_SETTLED: "settled",

@@ -108,8 +108,8 @@ limit_options = options(
     click.option(
         "--dead-letter-strategy",
         type=click.Choice(["at-most-once", "at-least-once"]),
-        help="With at-least-once and --overflow reject-publish, dead letters wait while they have"
-        " no route or a destination is full. Default: at-most-once, which drops them.",
+        help="By default, the queue keeps dead letters that have nowhere to go. at-most-once drops"
+        " them. With at-least-once and --overflow reject-publish, they count toward its limits.",
     ),
     click.option(
         "--delivery-limit",

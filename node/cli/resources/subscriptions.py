@@ -89,9 +89,8 @@ _with_settings = options(
     click.option(
         "--failed-attempts-max",
         metavar="COUNT",
-        help="Failed attempts after which a record is dead-lettered, or discarded if there is no"
-        " dead-letter topic. 0 means unlimited. Default: 20 with a dead-letter topic,"
-        " otherwise 0.",
+        help="Failed attempts after which a record becomes a dead letter. 0 means unlimited."
+        " Default: 20 with a dead-letter topic, otherwise 0.",
     ),
     click.option(
         "--dead-letter-topic",

@@ -28,7 +28,7 @@ from node.delivery.dead_letters.reading import GivenUp
 from node.delivery.dead_letters.routes import RoutedLetter
 from node.delivery.queue.leader.planner import EXPIRED, MAXLEN
 from node.partition.queues.rows import DeadLetters, FailedAttempt, History
-from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update import REJECTED, LetterRoute, shown_reason
 from node.partition.queues.update_applier import RELEASED
 from node.store.metadata.topics.subscription_settings import QueueSettings
 from quorumq.v1 import queues_pb2
@@ -36,7 +36,6 @@ from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, Deat
 from quorumq.v1.records_pb2 import Record
 
 _LISTED_KEYS_MAX = 100  # A death lists this many of a record's additional routing keys.
-_REJECTED = "rejected"  # the reason that protocol adapters give
 
 
 def dead_letter(
@@ -80,9 +79,9 @@ def routed_letter(
 ) -> RoutedLetter:
     """Converts a letter of a replicated queue. `source` names its subscription and partition."""
     row = given_up.row
-    text = row.reason.removeprefix(DEFAULT_TARGET_PREFIX)
+    text = shown_reason(row.reason)
     reason = death_reason(row, settings)
-    is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and text != _REJECTED
+    is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and text != REJECTED
     origin = DeathOrigin(
         offset=given_up.offset,
         failed_attempts=row.history.failed_attempts,
@@ -146,7 +145,7 @@ def _headers(topic: str, partition: int, queue: str, row: DeadLetters) -> bytes:
     """Returns the headers that all records of the row share."""
     return encoded(
         [
-            ("reason", row.reason.removeprefix(DEFAULT_TARGET_PREFIX)),
+            ("reason", shown_reason(row.reason)),
             ("topic", topic),
             ("partition", partition),
             ("subscription", queue),
@@ -163,13 +162,13 @@ def death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathR
         return queues_pb2.DEATH_REASON_EXPIRED
     if row.reason == MAXLEN:
         return queues_pb2.DEATH_REASON_MAXLEN
-    is_rejected = row.reason == _REJECTED or row.reason.startswith(DEFAULT_TARGET_PREFIX)
+    is_rejected = row.reason == REJECTED or shown_reason(row.reason) != row.reason
     if not is_rejected and 0 < settings.failed_attempts_max <= row.history.failed_attempts:
         return queues_pb2.DEATH_REASON_DELIVERY_LIMIT
     return queues_pb2.DEATH_REASON_REJECTED
 
 
 def _attempt_text(attempt: FailedAttempt) -> str:
-    reason = attempt.reason.removeprefix(DEFAULT_TARGET_PREFIX)
+    reason = shown_reason(attempt.reason)
     at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
     return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {reason}"

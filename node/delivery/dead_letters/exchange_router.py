@@ -1,8 +1,8 @@
 """Sends a batch of dead letters through an exchange, and decides what becomes of each.
 
 A letter waits until every queue on its current route has stored it or refused it for good. It is
-then kept if any has stored it, and dropped otherwise. With the at-least-once strategy no refusal is
-final, and a letter without a route waits too.
+then kept if any has stored it, and dropped otherwise. If the plan's letters `must_arrive`, no
+refusal is final, and a letter without a route waits too.
 
 Sets of letters are bitmaps of their indexes (transit.py). A RoutePlan has the destinations of one
 attempt, and a Transit remembers their answers across attempts. An *obstacle* is an error that makes
@@ -145,7 +145,7 @@ class DeadLetterRouter:
         refused: RequestRefused,
     ) -> None:
         """Makes the letters wait for this destination, or counts them as lost to it."""
-        if plan.is_at_least_once or not _is_final(refused):
+        if plan.must_arrive or not _is_final(refused):
             transit.obstacles.setdefault(key, refused)
             return
         transit.note_answered(key, bits)
@@ -221,7 +221,7 @@ def _outcome(plan: RoutePlan, transit: Transit) -> Outcome:
             transit.routes[key] = transit.routes.get(key, 0) | bits
             obstacle = obstacle or transit.obstacles.get(key)
     unroutable = (plan.bits & ~plan.routed) | plan.off_route
-    if plan.is_at_least_once and unroutable:
+    if plan.must_arrive and unroutable:
         waiting |= unroutable
         transit.unroutable |= unroutable
         transit.no_route = _no_route(plan)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.base.background.coalescer import Coalescer, batch_length
 from node.base.rpc.errors import RequestRefused
@@ -32,6 +33,7 @@ from node.partition.queues.update import LetterRoute
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
+from node.store.metadata.topics.subscription_settings import QueueSettings
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import queues_pb2
 from quorumq.v1.queues_pb2 import DeathOrigin, DeathReason
@@ -124,9 +126,14 @@ class MemoryLetters:
             return verdict
         leader, overflow = verdict
         settings = leader.settings()
-        will_repeat = self._will_repeat(append.origin)
-        if append.origin and settings.admits_excess_letters and not will_repeat:
-            return True  # A refusal would lose these letters.
+        source = self._source_settings(append.origin)
+        is_bounded = self._is_due(append.origin) or (source is not None and source.is_at_least_once)
+        if append.origin and settings.admits_excess_letters and not is_bounded:
+            return True  # As in RabbitMQ.
+        is_kept = source is not None and not source.drops_dead_letters
+        will_repeat = is_bounded or (
+            is_kept and self.router.catalog.counters.machine_version >= features.KEPT_LETTERS
+        )
         rules = settings.rules
         assert rules is not None
         dead_letters_refused = rules.overflow == queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
@@ -145,16 +152,18 @@ class MemoryLetters:
             self.submit(namespace, queue, refused, queues_pb2.DEATH_REASON_MAXLEN, route)
         raise overflow.refusal()
 
-    def _will_repeat(self, origin: DeadLetterOrigin | None) -> bool:
-        """Returns whether a batch comes from a queue that offers it again after a refusal."""
+    def _source_settings(self, origin: DeadLetterOrigin | None) -> QueueSettings | None:
+        """Returns the settings of the replicated queue that has given up a batch, if any."""
+        catalog = self.router.catalog
+        subscription = catalog.subscription_by_id(origin.subscription_id) if origin else None
+        return None if subscription is None else settings_with_policies(catalog, subscription)
+
+    def _is_due(self, origin: DeadLetterOrigin | None) -> bool:
+        """Returns whether a batch comes from a queue that holds delayed messages."""
         catalog = self.router.catalog
         subscription = catalog.subscription_by_id(origin.subscription_id) if origin else None
         source = None if subscription is None else catalog.topic(subscription.topic)
-        if subscription is None or source is None:
-            return False
-        if held_for(catalog, source.name) is not None:
-            return True
-        return settings_with_policies(catalog, subscription).is_at_least_once
+        return source is not None and held_for(catalog, source.name) is not None
 
     async def _route_next(
         self, key: tuple[str, LetterRoute], pending: deque[_PendingLetter]

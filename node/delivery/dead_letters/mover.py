@@ -8,6 +8,9 @@ Each *pass* begins with the oldest letter. It goes on past routed letters that m
 up new ones until the next pass is due. A later pass offers each destination a single letter first,
 and reads the others only if that one is stored or the routes may have changed.
 
+Letters without a target become *kept* letters (kept_letters.py). So do waiting ones that are too
+many for the rows in transit. Those are resumed when they may be able to move.
+
 In sets of letters, such as those of an Outcome, bit n stands for the number of the oldest letter of
 their series (letter_series.py) plus n.
 """
@@ -20,6 +23,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -39,11 +43,19 @@ from node.delivery.dead_letters.storing import LetterStore, TargetPartition
 from node.delivery.dead_letters.targets import ACTIVEMQ_ROUTE, RouteDigest, digest_of
 from node.delivery.dead_letters.transit import DestinationKey, Outcome, Transit, wait_reason
 from node.delivery.kafka_groups.configs import group_settings
+from node.delivery.queue.leader.dead_letter_progress import RESUMED_ROWS_MAX
 from node.delivery.queue.leader.queue_leader import QueueLeader
+from node.partition.accounts.account import Cause
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import first_bit, range_bits
 from node.partition.queues.rows import DeadLetters
-from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update import (
+    DEFAULT_TARGET_PREFIX,
+    DISCARDING_REASONS,
+    DUE,
+    LetterCopies,
+    LetterRoute,
+)
 from node.store.metadata.copies import is_inert
 from node.store.metadata.holding_queues import held_for
 from node.store.metadata.objects.group_records import stored_group
@@ -67,6 +79,12 @@ SERIES_MAX = 100
 _REROUTED_PER_S = 100
 _RETRIED_GROWTH = 8  # Each batch of letters that have waited is this many times the previous one.
 _ASK_TIMEOUT_S = 10.0
+
+# Waiting letters beyond this many rows are kept instead, long before they would stop the queue.
+WAITING_ROWS_MAX = 10_000
+# This higher limit is for letters that a destination may have. It gets them again once resumed.
+SENT_ROWS_MAX = 20_000
+_RESUME_EVERY_S = 60.0  # at most, while the routes are unchanged and other letters wait
 
 
 @dataclass(eq=False)
@@ -103,6 +121,7 @@ class _Pass:
     retried_max: int = 1  # letters in the next batch of those that have waited
     wait_reason: str = ""
     has_ended: bool = False
+    missing_topic: RequestRefused | None = None  # The dead-letter topic does not exist.
 
 
 class _QueueMover:
@@ -120,6 +139,7 @@ class _QueueMover:
         self._routed_with: object = None
         self._routed_version = 0
         self._rerouting = Deadline(0)
+        self._resuming = Deadline(0)
         self._digests: dict[tuple[int, LetterRoute], RouteDigest] = {}  # only the latest
         self._pass = _Pass()
 
@@ -135,6 +155,8 @@ class _QueueMover:
             else:
                 self._transits.clear()
             await self._move_present()
+            if self._pass.wait_reason and not self._resuming.left_s():
+                await self._resume_kept()
             progress.note_wait(self._pass.wait_reason)
             if self._letters.first_number > oldest:
                 failures = 0
@@ -151,12 +173,30 @@ class _QueueMover:
             return
         route = self._leader.dead_letters.route_of(self._letters.first_number) or ACTIVEMQ_ROUTE
         routed_with = self._leader.settings(), self._digest(route)
+        if routed_with != self._routed_with:
+            self._resuming = Deadline(0)
         if routed_with != self._routed_with or not self._rerouting.left_s():
             self._routed_with = routed_with
             self._routed_version = self._catalog.version
             self._rerouting = Deadline(self._letters.records / _REROUTED_PER_S)
             for transit in self._transits.values():
                 transit.forget_routes()
+
+    async def _resume_kept(self) -> None:
+        """Gives each kept letter another attempt, since its route need not be that of the letters
+        that wait. Once none waits, the queue's leader resumes them by itself."""
+        progress = self._leader.dead_letters
+        if self._pass.has_ended or self._pass.missing_topic or not progress.can_resume:
+            return
+        kept = self._leader.queue.kept_letters
+        pause_s = max(_RESUME_EVERY_S, kept.records / _REROUTED_PER_S)
+        row_ids = list(kept)
+        for first in range(0, len(row_ids), RESUMED_ROWS_MAX):
+            if len(self._letters) >= SENT_ROWS_MAX or self._pass.has_ended:
+                break
+            await progress.record_resumed(row_ids[first : first + RESUMED_ROWS_MAX])
+            await self._move_present()
+        self._resuming = Deadline(pause_s)
 
     def _digest(self, route: LetterRoute) -> RouteDigest:
         key = self._catalog.version, route
@@ -179,6 +219,7 @@ class _QueueMover:
         end = self._letters.next_number
         while self._pass.next_number < end and not (self._pass.has_ended or self._leader.has_ended):
             try:
+                await self._activate_keeping()
                 await self._move_batch()
             except (RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
                 self._end_pass("the queue's leader is changing", error)
@@ -192,6 +233,13 @@ class _QueueMover:
                 self._end_pass("they are being repaired", error)
             except RequestRefused as refused:
                 self._end_pass(wait_reason(refused), refused)
+
+    async def _activate_keeping(self) -> None:
+        """Raises the partition's machine version, which a shared group does only on demand."""
+        if self._catalog.counters.machine_version >= features.KEPT_LETTERS:
+            await self._node.router.ensure_machine_version(
+                self._leader.local, features.KEPT_LETTERS
+            )
 
     def _end_pass(self, reason: str, error: Exception) -> None:
         self._pass.has_ended = True
@@ -220,6 +268,9 @@ class _QueueMover:
         route = self._route_of(row)
         topic_name = self._leader.settings().dead_letter_topic if route is None else ""
         # A dead-letter topic takes a number for a repeat once it has stored a higher one.
+        if topic_name and self._pass.missing_topic:
+            await self._wait_for_topic(self._pass.missing_topic)
+            return
         if topic_name and first > self._letters.first_number:
             self._pass.has_ended = True
             return
@@ -229,23 +280,59 @@ class _QueueMover:
         later_rows = (row for _, row in self._letters.rows_from(first))
         rows = takewhile(lambda other: self._route_of(other) == route, later_rows)
         if route is None and not topic_name:
-            outcome = self._discard(rows, numbers[:DEAD_LETTERS_MAX])
-        else:
-            source = self._active_source()
-            count_max = None
-            has_waited = (movable >> (first - oldest)) & 1
-            if has_waited:
-                count_max = self._pass.retried_max
-                self._pass.retried_max = min(count_max * _RETRIED_GROWTH, BATCH_RECORDS)
-            batch = next_batch(self._leader.local, rows, numbers, count_max)
-            if not batch:
-                self._pass.has_ended = True
-                return
-            outcome = await self._send(source, batch, route or topic_name)
-            if outcome.waiting:  # No write paces the reading of these letters.
-                read_bytes = sum(len(one.data) for one in batch)
-                await self._node.exchanges.copies.reserve(read_bytes)
-        await self._record(outcome)
+            await self._keep_or_discard(rows, numbers[:DEAD_LETTERS_MAX])
+            return
+        source = self._active_source()
+        count_max = None
+        has_waited = (movable >> (first - oldest)) & 1
+        if has_waited:
+            count_max = self._pass.retried_max
+            self._pass.retried_max = min(count_max * _RETRIED_GROWTH, BATCH_RECORDS)
+        batch = next_batch(self._leader.local, rows, numbers, count_max)
+        if not batch:
+            self._pass.has_ended = True
+            return
+        outcome = await self._send(source, batch, route or topic_name)
+        if outcome.waiting:  # No write paces the reading of these letters.
+            read_bytes = sum(len(one.data) for one in batch)
+            await self._node.exchanges.copies.reserve(read_bytes)
+        excess = self._excess(outcome.waiting, route) if route else 0
+        if excluded := self._excluded(batch, outcome.dropped):
+            oldest = self._transit.first_number
+            await self._leader.dead_letters.record_kept(oldest, excluded, are_refused=True)
+        await self._record(outcome, excess)
+
+    async def _wait_for_topic(self, refused: RequestRefused) -> None:
+        """Passes all letters without reading them, and keeps those that are too many."""
+        progress = self._leader.dead_letters
+        end = self._letters.next_number
+        self._pass.next_number = end
+        self._note_wait(wait_reason(refused), refused)
+        progress.note_attempted(end)
+        if (first := self._letters.number_after_rows(WAITING_ROWS_MAX)) < end:
+            await progress.record_kept(first, range_bits(0, end - first))
+
+    def _excluded(self, batch: list[GivenUp], dropped: int) -> int:
+        """Returns the letters to keep among those that the filters of all destinations exclude,
+        as ActiveMQ.DLQ does with messages that are not persistent."""
+        if not (dropped and self._leader.dead_letters.keeps_by_default):
+            return 0
+        wanted = (one.number for one in batch if not _is_meant_to_go(one.row))
+        return dropped & sum(1 << number - self._transit.first_number for number in wanted)
+
+    def _excess(self, waiting: int, route: LetterRoute) -> int:
+        """Returns those of the waiting letters that the queue should keep instead."""
+        if not (waiting and self._leader.dead_letters.keeps_by_default):
+            return 0
+        transit = self._transit
+
+        def beyond(row_count: int) -> int:
+            first = self._letters.number_after_rows(row_count)
+            count = max(0, first - transit.first_number)
+            return waiting >> count << count
+
+        unsent_max = 0 if route.end_number else WAITING_ROWS_MAX  # A former route is no target.
+        return beyond(unsent_max) & ~transit.maybe_stored() | beyond(SENT_ROWS_MAX)
 
     def _enter_series(self, first: int) -> range:
         """Selects the Transit of a letter. Returns the numbers from it on that its series takes."""
@@ -281,14 +368,19 @@ class _QueueMover:
             return ACTIVEMQ_ROUTE
         return route
 
-    async def _record(self, outcome: Outcome) -> None:
+    async def _record(self, outcome: Outcome, staying: int = 0) -> None:
+        """Logs an outcome, and that the queue keeps the `staying` letters."""
         oldest = self._transit.first_number
         begin = max(oldest, self._pass.next_number)
         self._advance(outcome)
+        self._pass.next_number = max(self._pass.next_number, oldest + staying.bit_length())
+        if staying:
+            await self._leader.dead_letters.record_kept(oldest, staying)
+            self._transit.forget_routes(staying)
         if ended := outcome.kept | outcome.dropped:
             await self._leader.dead_letters.record_moved(oldest, ended, outcome.dropped)
         passed = range_bits(begin - oldest, self._pass.next_number - begin)
-        self._transit.gone |= passed & ~outcome.waiting
+        self._transit.gone |= passed & ~outcome.waiting | staying
 
     def _advance(self, outcome: Outcome) -> None:
         """Moves the pass beyond the letters of an outcome."""
@@ -299,14 +391,22 @@ class _QueueMover:
         if outcome.waiting:
             self._leader.dead_letters.note_attempted(self._pass.next_number)
 
-    def _discard(self, rows: Iterable[DeadLetters], numbers: range) -> Outcome:
-        """Drops letters whose queue has no dead-letter topic or exchange."""
-        end = max(
-            row.end_number for row in takewhile(lambda row: row.first_number < numbers.stop, rows)
-        )
-        count = min(end, numbers.stop) - numbers.start
+    async def _keep_or_discard(self, rows: Iterable[DeadLetters], numbers: range) -> None:
+        """Handles letters whose queue has no dead-letter topic or exchange."""
+        keeps_letters = self._leader.dead_letters.keeps_letters
+        staying = 0
+        dropped = 0
+        for row in takewhile(lambda row: row.first_number < numbers.stop, rows):
+            first = max(row.first_number, numbers.start)
+            count = min(row.end_number, numbers.stop) - first
+            bits = range_bits(first - self._transit.first_number, count)
+            if keeps_letters and not _is_meant_to_go(row):
+                staying |= bits
+            else:
+                dropped |= bits
+        count = (staying | dropped).bit_count()
         self._node.counters.plain_dead_letters += min(count, self._letters.records)
-        return Outcome(dropped=range_bits(numbers.start - self._transit.first_number, count))
+        await self._record(Outcome(dropped=dropped), staying)
 
     async def _send(
         self, source: Topic, batch: list[GivenUp], target: LetterRoute | str
@@ -331,7 +431,13 @@ class _QueueMover:
         self, source: Topic, name: str, origin: DeadLetterOrigin, batch: list[GivenUp]
     ) -> Outcome:
         node = self._node
-        target = await node.router.topic(name, None, Deadline(_ASK_TIMEOUT_S))
+        try:
+            target = await node.router.topic(name, None, Deadline(_ASK_TIMEOUT_S))
+        except RequestRefused as refused:
+            if refused.reason != "TOPIC_NOT_FOUND" or not self._leader.dead_letters.keeps_letters:
+                raise
+            self._pass.missing_topic = refused
+            return Outcome()
         subscription = self._catalog.subscription_by_id(origin.subscription_id)
         if subscription is not None:
             node.admit(subscription.name, source.name, target.name)
@@ -405,25 +511,35 @@ class _QueueMover:
 
         letters = await self._converted(unnumbered or batch, origin, convert)
         plan = RoutePlan(self._catalog, namespace, route.exchange, letters)
-        plan.is_at_least_once = settings.is_at_least_once
+        plan.must_arrive = settings.is_at_least_once or self._leader.dead_letters.keeps_letters
         plan.uses_publisher = bool(unnumbered)
         former_sources = {queue: sum(1 << index for index in letters)} if route.end_number else {}
         await self._node.exchanges.resolve(plan, former_sources)
-        if plan.is_at_least_once:
-            return await self._route_at_least_once(plan, route, origin)
+        if plan.must_arrive:
+            return await self._route_owed(plan, route, origin)
         return await self._node.exchanges.route(plan, origin, self._transit)
 
-    async def _route_at_least_once(
+    async def _route_owed(
         self, plan: RoutePlan, route: LetterRoute, origin: DeadLetterOrigin
     ) -> Outcome:
-        """Makes an attempt, and logs the destinations of the letters that must wait."""
+        """Makes an attempt, and logs the destinations of the letters that must wait.
+
+        It also logs them before it sends anything. The next leader could not otherwise tell that a
+        copy went to a queue which has been deleted since.
+        """
         recorded = self._letters.series_of(origin.number).copies_from(origin.number)
         owed = OwedCopies(plan, recorded, lambda: self._digest(route).exchanges)
         owed.mark_plan()
+        await self._record_copies(origin, owed.changes(self._transit, owed.unrecorded()))
+        if self._leader.has_ended:
+            raise RequestRefused("NO_LEADER", "the queue's leader is changing")
         outcome = await self._node.exchanges.route(plan, origin, self._transit)
-        if copies := owed.changes(self._transit, outcome.waiting):
-            await self._leader.dead_letters.record_copies(origin.number, copies)
+        await self._record_copies(origin, owed.changes(self._transit, outcome.waiting))
         return outcome
+
+    async def _record_copies(self, origin: DeadLetterOrigin, copies: list[LetterCopies]) -> None:
+        if copies:
+            await self._leader.dead_letters.record_copies(origin.number, copies)
 
     async def _converted(
         self,
@@ -453,3 +569,11 @@ class _QueueMover:
             other.is_hidden and restore_of(other) == restore_of(source)
             for other in self._catalog.topics_in(namespace)
         )
+
+
+def _is_meant_to_go(row: DeadLetters) -> bool:
+    """Returns whether a setting or a client has asked to remove these letters without a target."""
+    if row.cause is Cause.REJECTION:
+        return row.reason in DISCARDING_REASONS
+    is_due = row.reason == DUE and not row.cause
+    return is_due or row.cause in (Cause.TTL, Cause.LENGTH_LIMIT)

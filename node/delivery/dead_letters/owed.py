@@ -1,4 +1,4 @@
-"""Keeps at-least-once dead letters for the queues that have yet to store them.
+"""Keeps dead letters for the queues that have yet to store them.
 
 A queue leaves a route for a while when it, or an exchange before it, is deleted and declared again.
 A letter still *owes* it a copy then, until the queue returns or a new one joins the letter's route.
@@ -67,6 +67,20 @@ class OwedCopies:
                 for bits in self._inherited_by(destination).values():
                     destination.inherited |= bits
 
+    def unrecorded(self) -> int:
+        """Returns the letters with a destination that the log does not have yet."""
+        known = self._recorded_by_queue()
+        letters = 0
+        for queue, _, destination in self._destinations():
+            letters |= destination.bits & ~known[queue.name]
+        return letters
+
+    def _recorded_by_queue(self) -> defaultdict[str, int]:
+        known = defaultdict[str, int](int)
+        for (name, _), bits in self._recorded.items():
+            known[name] |= bits
+        return known
+
     def changes(self, transit: Transit, waiting: int) -> list[LetterCopies]:
         """Returns all copies of the letters that still wait, unless the log has them already."""
         if not waiting:
@@ -88,9 +102,7 @@ class OwedCopies:
 
     def _find_absent(self) -> _Copies:
         """Returns the recorded copies for queues that have left the route, and may return."""
-        known = defaultdict[str, int](int)
-        for (name, _), bits in self._recorded.items():
-            known[name] |= bits
+        known = self._recorded_by_queue()
         routed = defaultdict[str, int](int)
         rerouted = 0
         for queue, _, destination in self._destinations():

@@ -8,6 +8,8 @@ The original record is not leased again instead, because retention may have remo
 
 The coordinator (redrive_coordinator.py) requests one *step* at a time, which selects some letters
 and moves them. A letter is *stuck* if no destination can take it, and then stays where it is.
+
+Letters that a queue keeps (kept.py) move in the same way, but leave only that queue.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ from node.base.records.batches import batch_of, records_of
 from node.base.records.ingest import FEATURES, SCHEDULED, ingest_steps
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
-from node.base.work.pace import in_turns
+from node.base.work.pace import in_turns, pause_if_due
+from node.delivery.dead_letters.kept import KeptLetters, RecordReader
 from node.delivery.dead_letters.letters import (
     LIMITS,
     RETURN_PREFIX,
@@ -81,6 +84,7 @@ logger = logging.getLogger(__name__)
 _STEP_BYTES = 256 << 10
 _STEP_RECORDS = 1_000
 _SCANNED_MAX = 10_000
+_KEPT_SPAN_MAX = 100_000
 _FETCHING_S = 1.0  # A step ends its search of offloaded letters before its caller gives up.
 _ASK_TIMEOUT_S = 2.0  # A step should answer before the coordinator repeats it.
 _POLL_S = 1.0
@@ -133,6 +137,7 @@ class _Selection:
 
     wanted: admin.RedriveRequest
     next_offset: int
+    kept_by: str = ""  # as in Redrive
     letters: dict[_Destination, list[int]] = field(default_factory=dict)
     count: int = 0
     size: int = 0
@@ -209,9 +214,8 @@ class Redriver:
                 known = local.store.machine.redrives.state_of(request.operation)
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
             count_left = request.count_max - state.count
-            selection = await self._find(
-                local, wanted, request.from_offset, state.end_offset, count_left
-            )
+            find = self._find_kept if wanted.kept_by else self._find
+            selection = await find(local, wanted, request.from_offset, state.end_offset, count_left)
             if wanted.dry_run:
                 state.count = selection.count
             else:
@@ -237,7 +241,8 @@ class Redriver:
     ) -> Redriven:
         """Returns when the records have arrived, or `selection` has the reason why they stay."""
         bits = sum(1 << (offset - offsets[0]) for offset in offsets)  # bit 0 is the first offset
-        state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
+        command = Redrive(UNSTAMPED, operation, offsets[0], bits, *to, kept_by=selection.kept_by)
+        state = await self._redrive(local, command)
         if local.store.machine.redrives.departing is None:
             return state  # deleted
         refused = await self._finish(local)
@@ -282,7 +287,8 @@ class Redriver:
             return _GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        originals, records, notes = await _read_departing(catalog, local, source, letters)
+        read = _read_departing_kept if letters.kept_by else _read_departing
+        originals, records, notes = await read(catalog, local, source, letters)
         if not records:
             return None  # Retention has removed them.
         request = pb.DeadLettersRequest(
@@ -349,18 +355,58 @@ class Redriver:
                 letter = recognizer.letter_of(record, row)
                 if letter is None and wanted.subscription:  # A move takes other records too.
                     letter = Letter("", "", local.partition, "")
-                if letter is None or not _is_wanted(wanted, letter, record):
-                    continue
-                destination = await self._destination_of(selection, letter, record)
-                if isinstance(destination, RequestRefused):
-                    selection.add_stuck(1, destination)
-                    continue
-                selection.letters.setdefault(destination, []).append(offset)
-                selection.count += 1
-                selection.size += len(body)
+                if letter is not None:
+                    await self._consider(selection, offset, letter, record)
             # Redriven letters may have been removed, and a read would not advance past that gap.
             selection.next_offset = _next_candidate(local, selected, selection.next_offset, end)
         return selection
+
+    async def _find_kept(
+        self,
+        local: LocalReplica,
+        wanted: admin.RedriveRequest,
+        position: int,
+        end: int,
+        count_max: int,
+    ) -> _Selection:
+        """Works like `_find` for the letters that a queue keeps."""
+        catalog = self.router.catalog
+        if catalog.subscription_by_name(local.topic, wanted.kept_by) is None:
+            return _Selection(wanted, end)  # It was deleted with its letters.
+        kept = KeptLetters(catalog, local, wanted.kept_by)
+        selected = selected_offsets(wanted, local.partition)
+        position = _next_candidate(local, selected, position, end)
+        selection = _Selection(wanted, end, kept.queue.subscription_id)
+        within = Deadline(_FETCHING_S)
+        reader = RecordReader(local)
+        candidates = kept.first(_STEP_RECORDS + 1, position)
+        for index, (offset, row) in enumerate(candidates):
+            is_full = selection.count >= count_max or selection.size >= _STEP_BYTES
+            # A command has a bit for each offset from its first letter on.
+            is_far = offset - candidates[0][0] > _KEPT_SPAN_MAX
+            is_late = index > 0 and not within.left_s()
+            if offset >= end or index == _STEP_RECORDS or is_full or is_far or is_late:
+                selection.next_offset = min(offset, end)
+                break
+            is_selected = _next_candidate(local, selected, offset, end) == offset
+            if is_selected and (record := await reader.record_at(offset)) is not None:
+                await self._consider(selection, offset, kept.letter_of(row), record)
+            await pause_if_due()
+        return selection
+
+    async def _consider(
+        self, selection: _Selection, offset: int, letter: Letter, record: records_pb2.Record
+    ) -> None:
+        """Adds a letter to the selection, if it matches and has a destination."""
+        if not _is_wanted(selection.wanted, letter, record):
+            return
+        destination = await self._destination_of(selection, letter, record)
+        if isinstance(destination, RequestRefused):
+            selection.add_stuck(1, destination)
+            return
+        selection.letters.setdefault(destination, []).append(offset)
+        selection.count += 1
+        selection.size += record.ByteSize()
 
     async def _destination_of(
         self, selection: _Selection, letter: Letter, record: records_pb2.Record
@@ -514,6 +560,22 @@ async def _read_departing(
             notes.add(offset, body, append)
         await asyncio.sleep(0)
     return originals, records, notes.encode()
+
+
+async def _read_departing_kept(
+    catalog: TopicCatalog, local: LocalReplica, topic: Topic, letters: DepartingLetters
+) -> tuple[list[_Original], list[bytes], bytes]:
+    """Works like `_read_departing` for kept letters, whose records have no headers to remove."""
+    originals = list[_Original]()
+    letter = Letter("", topic.name, local.partition, "", at_ms=topic.created_at_ms)
+    reader = RecordReader(local)
+    for offset in offsets_of(letters.base_offset, letters.bits):
+        if (record := await reader.record_at(offset)) is not None:
+            record.ClearField("due")
+            record.ClearField("expiry")
+            originals.append((letter, record))
+        await pause_if_due()
+    return originals, [record.SerializeToString() for _, record in originals], b""
 
 
 def _next_candidate(

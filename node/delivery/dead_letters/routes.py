@@ -126,7 +126,7 @@ class RoutePlan:
     namespace: str
     exchange: str
     letters: Mapping[int, RoutedLetter]
-    is_at_least_once: bool = False
+    must_arrive: bool = False
     uses_publisher: bool = False
     destinations: dict[DestinationKey, Destination] = field(default_factory=dict)
     bits: int = 0  # all letters

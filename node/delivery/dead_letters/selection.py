@@ -7,8 +7,8 @@ from quorumq.v1 import admin_pb2 as pb
 
 SELECTED_RECORDS_MAX = 1_000
 
-# A node that predates selections skips the unknown field. No topic name starts with this
-# character, so such a node matches no dead letter instead of all of them.
+# A node that predates selections or `kept_by` skips the unknown field. No topic name starts with
+# this character, so such a node matches no dead letter instead of all of them.
 _GUARD = "?"
 
 
@@ -16,7 +16,7 @@ def encode_arguments(request: pb.RedriveRequest) -> bytes:
     """Returns the form in which the catalog keeps a request."""
     stored = pb.RedriveRequest()
     stored.CopyFrom(request)
-    if stored.HasField("selection"):
+    if stored.HasField("selection") or stored.kept_by:
         stored.source_topic = _GUARD + stored.source_topic
     return stored.SerializeToString(deterministic=True)
 

@@ -74,6 +74,14 @@ class Transit:
                 movable |= self.unanswered(key, bits)
         return blocked & ~movable, movable
 
+    def maybe_stored(self) -> int:
+        """Returns the letters that a destination has stored, or that went to one which failed."""
+        letters = self.kept
+        for key, refused in self.obstacles.items():
+            if refused.reason != "QUOTA":
+                letters |= self.routes.get(key, 0)
+        return letters
+
     def unanswered(self, key: DestinationKey, bits: int) -> int:
         return bits & ~self.answered.get(key, 0)
 

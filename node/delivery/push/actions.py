@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from node.delivery.push.source import DELIVERY_FAILED, Disposition
 
-REJECTED = "rejected"  # the reason of a dead letter whose consumer has given none
 _REASON_BYTES_MAX = 1_000
 
 

@@ -19,10 +19,11 @@ from typing import Any, cast
 
 from cluster.buffers import Buffer
 from node.base.records.compression import decompressed
-from node.delivery.push.actions import ACTIONS, REJECTED, Action, ActionKind
+from node.delivery.push.actions import ACTIONS, Action, ActionKind
 from node.delivery.push.source import Disposition, Receipt, SourcedMessage
 from node.delivery.queue.leader.settle_calls import add_release
-from node.delivery.queue.session.settlement_plan import SETTLEMENTS_MAX
+from node.delivery.queue.session.settlement_plan import ADAPTER_REJECTED, SETTLEMENTS_MAX
+from node.partition.queues.update import REJECTED
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
@@ -33,7 +34,7 @@ _PAUSED_TICKS_MAX = 40
 _TRANSACTION_FIELDS: dict[Disposition, dict[str, Any]] = {
     Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
     Disposition.REQUEUE: {"release": pb.Release()},
-    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason=REJECTED)},
+    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason=ADAPTER_REJECTED)},
     Disposition.RETURN: {"release": pb.Release(undelivered=True)},
 }
 

@@ -29,6 +29,7 @@ from node.log.redis_streams.index import shown_id
 from node.partition.offset_bits import inclusive_ranges
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.partition.queues.update import shown_reason
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
 from node.store.replica.rows import row_columns
@@ -70,14 +71,15 @@ async def browse(
     response_bytes = 0
     deadline = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
+    only_letters = list(request.states) == [pb.RECORD_STATE_DEAD_LETTERING]
     fetcher = Fetcher()
     await pause_if_due()
     while scanned < _SCANNED_RECORDS_MAX and deadline.left_s():
         cursor = queue.cursor
-        rows = await _rows_from(queue, position)
-        begin = rows[0].offset if rows else max(position, cursor)
-        batches = await fetcher.read(store.read, begin, bytes_max=0)
-        if not batches:
+        rows = await _rows_from(queue, position, only_letters=only_letters)
+        rest = store.machine.next_offset if only_letters else max(position, cursor)
+        begin = rows[0].offset if rows else rest
+        if not (batches := await fetcher.read(store.read, begin, bytes_max=0)):
             return response  # The partition has no further records.
         stored = batches[0]
         begin = max(store.machine.live_offset(begin), stored.row.base_offset)  # some may be gone
@@ -127,12 +129,13 @@ def _without_compacted(
     return [offset for offset in sorted(offsets) if not (removed >> (offset - begin)) & 1]
 
 
-async def _rows_from(queue: Queue, position: int) -> list[_RowStart]:
+async def _rows_from(queue: Queue, position: int, *, only_letters: bool) -> list[_RowStart]:
     """Returns up to _RECORDS_AT_ONCE rows that hold the next records, in order."""
-    pending = redis_views.rows_from(queue, position, _RECORDS_AT_ONCE)
+    tables = (queue.dead_letters, queue.kept_letters) if only_letters else queue.tables
+    pending = () if only_letters else redis_views.rows_from(queue, position, _RECORDS_AT_ONCE)
     nearest = [_RowStart(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
     # All tables are copied at once, so that a row that moves between them is not missed.
-    for rows in [iter(list(table.items())) for table in queue.tables]:
+    for rows in [iter(list(table.items())) for table in tables]:
         while chunk := list(islice(rows, _ROWS_AT_ONCE)):
             for row_id, row in chunk:
                 skipped = max(0, position - row.base_offset)
@@ -181,6 +184,8 @@ def _set_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, hol
             shown.lease_id = row.lease_id
         case DeadLetters():
             shown.state = pb.RECORD_STATE_DEAD_LETTERING
+            shown.dead_letter_reason = shown_reason(row.reason)
+            shown.given_up_at_ms = row.given_up_at_ms
         case Waiting() if row.due_at_ms:
             shown.state = pb.RECORD_STATE_DELAYED
             shown.due_at_ms = row.due_at_ms

@@ -145,7 +145,7 @@ def _read_subscription(
         reading.consumers = consumers_of(local, queue)
         reading.is_polled = local.pulls.is_polled(known_id)
         reading.is_redis_group = queue.group is not None
-        reading.given_up_records = queue.dead_letters.given_up_records
+        reading.given_up_records = queue.given_up_records
         return reading, queue
     if (owner := machine.positions.owners.get(known_id)) is not None:
         reading.owners = (owner.session_id,)

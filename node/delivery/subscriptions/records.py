@@ -186,8 +186,10 @@ class AdminRecords:
 
     async def _discard_letters_here(self, local: LocalReplica, subscription_id: str) -> int:
         leader = self._find(local.group_id, subscription_id)
-        if not (end_number := leader.dead_letters.waiting_below):
+        end_number = leader.dead_letters.waiting_below
+        if not (end_number or leader.queue.kept_letters):
             return 0
+        end_number = end_number or leader.queue.dead_letters.first_number
         purge = PurgeQueue(local.store.stamp(), subscription_id, 0, letters_below=end_number)
         reply = await propose(local, purge)
         assert isinstance(reply, QueueSought), f"{reply}"

@@ -243,6 +243,8 @@ class Tidier:
         await local.group.read_index()
         machine = local.store.machine
         topic = self._catalog.topic(local.topic)
+        if any(queue.kept_letters for queue in machine.queues):
+            return BoolValue(value=False)
         first_unconsumed = 0
         if topic is not None and settings_of(topic).retention_consumed:
             rows = self._catalog.consuming_subscriptions(topic.number)

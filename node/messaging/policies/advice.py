@@ -63,9 +63,9 @@ def target_warning(catalog: TopicCatalog, namespace: str, exchange: str, key: st
         holder = f"a queue of {target}"
         exists = catalog.exchange(namespace, exchange) is not None
     if not exists:
-        return f"{target} does not exist, so dead letters would be discarded"
+        return f"{target} does not exist, so dead letters could not leave their queue"
     if not queues:
-        return f"{target} has no queue, so dead letters would be discarded"
+        return f"{target} has no queue, so dead letters could not leave their queue"
     for row in subscriptions_at(catalog, queues):
         if limits := removing_settings(catalog, row):
             return f"{holder} has {', '.join(limits)}, and may not keep dead letters"

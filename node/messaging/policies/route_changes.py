@@ -24,7 +24,7 @@ from node.store.metadata.topics.subscription_settings import (
 
 _OWED = (
     "waiting dead letters have yet to reach a queue that leaves their route. If it is unbound, it"
-    " gets no copy. After a deletion, at-least-once letters wait until it or a new queue is bound,"
+    " gets no copy. After a deletion, the letters wait until it or a new queue is bound,"
     " or until `quorumq queue purge SOURCE --dead-letters` discards them"
 )
 
@@ -70,9 +70,9 @@ class RouteChanges:
         route = dead_letter_route(old)
         if route != dead_letter_route(new):
             return old.keeps_dead_letters
-        if not (old.rules and old.rules.is_at_least_once):
+        if old.drops_dead_letters or not (old.rules and old.rules.dead_letter_exchange is not None):
             return False
-        if not (new.rules and new.rules.is_at_least_once):
+        if new.drops_dead_letters:
             return True
         old_destinations = self._destinations(self._old, namespace, route)
         return old_destinations != self._destinations(self._new, namespace, route)

@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 # Only these settings act on a queue or topic that nobody uses.
 REMOVING_FIELDS = (
     *("message_ttl_ms", "length_max", "length_bytes_max", "overflow", "idle_expiry_ms"),
+    "dead_letter_exchange",  # Kept dead letters move on.
     *RETENTION_FIELDS,
 )
 TOPICS_PER_STEP = 64  # Every node decodes these to apply the step.

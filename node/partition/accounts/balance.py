@@ -13,6 +13,8 @@ from node.partition.accounts.account import NO_REMOVALS, Account, RemovalHistory
 from node.partition.partition import Partition
 from node.partition.queues.queue import Queue
 
+NO_TARGET = "the queue has no dead-letter target for them"
+
 
 class Balance(NamedTuple):
     """Holds the terms of quorumq.v1.MessageAccount. None of them is derived from the others."""
@@ -27,6 +29,7 @@ class Balance(NamedTuple):
     replayed: int = 0
     filtered: int = 0
     waiting_letters: int = 0
+    kept_letters: int = 0
     wait_reason: str = ""
 
     @property
@@ -45,12 +48,17 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
     acknowledged = account.acknowledged
     filtered = account.filtered
     waiting_letters = 0
+    kept_letters = 0
     wait_reason = ""
     if (queue := machine.queues.get(subscription_id)) is not None:
         waiting = queue.backlog_records(machine.stable_offset)
         in_flight = in_flight_records(machine, queue)
+        kept_letters = queue.kept_records
+        if queue.kept_letters:
+            waiting_letters = queue.kept_letters.records
+            wait_reason = NO_TARGET
         if queue.dead_letters and queue.dead_letters.wait_reason:
-            waiting_letters = queue.dead_letters.records
+            waiting_letters = queue.dead_letter_records
             wait_reason = queue.dead_letters.wait_reason
             if queue.is_backpressured:
                 wait_reason += ", and they are so many that deliveries have paused"
@@ -72,12 +80,13 @@ def balance_of(machine: Partition, subscription_id: str) -> Balance | None:
         replayed=account.replayed,
         filtered=filtered,
         waiting_letters=waiting_letters,
+        kept_letters=kept_letters,
         wait_reason=wait_reason,
     )
 
 
 def in_flight_records(machine: Partition, queue: Queue) -> int:
-    return queue.leased_records + queue.dead_letters.records + machine.mqtt.unsettled_records(queue)
+    return queue.leased_records + queue.dead_letter_records + machine.mqtt.unsettled_records(queue)
 
 
 def remaining_records(machine: Partition, queue: Queue) -> int:

@@ -12,12 +12,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import nlargest
-from itertools import islice
+from itertools import chain, islice
 
 from node.partition.cleanup.holes import Hole
 from node.partition.cleanup.retention import FindBatch
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, by_block, inclusive_ranges, range_bits
+from node.partition.offset_bits import (
+    BLOCK_OFFSETS,
+    by_block,
+    inclusive_ranges,
+    range_bits,
+    split_by_block,
+)
 
 _RANGES_PER_SCAN = 10_000
 _OFFSETS_PER_SCAN = 4_096 * BLOCK_OFFSETS
@@ -122,9 +128,7 @@ class _RemovableRecords:
         self.end = max(self._consumed_end, expired_end)
         if self._departed is not None:
             self.end = machine.next_offset
-        self._dead_letters = (
-            _dead_letters(machine, expired_end) if self.end > machine.first_offset else {}
-        )
+        self._dead_letters = _dead_letters(machine) if self.end > machine.first_offset else {}
 
     def block(self, number: int) -> int:
         """Returns the removable offsets from number * BLOCK_OFFSETS on."""
@@ -169,16 +173,15 @@ def _between_holes(machine: PartitionMachine, begin: int, end: int) -> Iterator[
     yield position, end
 
 
-def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]:
-    """Returns, by block, the pending dead letters that would otherwise be removed because they are
-    too old or a seek has passed them."""
+def _dead_letters(machine: PartitionMachine) -> dict[int, int]:
+    """Returns, by block, the dead letters that would otherwise be removed because they are too
+    old or settled."""
     bits_by_block: dict[int, int] = {}
     for queue in machine.queues:
-        for row in queue.dead_letters.values():
-            if row.base_offset < max(queue.settled.floor, expired_end):
-                for first, last in inclusive_ranges(row.base_offset, row.bits):
-                    for number, bits in by_block(first, last + 1):
-                        bits_by_block[number] = bits_by_block.get(number, 0) | bits
+        pending = ((row.base_offset, row.bits) for row in queue.dead_letters.values())
+        for base_offset, letters in chain(pending, queue.kept_letters.offsets()):
+            for number, bits in split_by_block(base_offset, letters):
+                bits_by_block[number] = bits_by_block.get(number, 0) | bits
     return bits_by_block
 
 

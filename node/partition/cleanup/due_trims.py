@@ -203,6 +203,8 @@ class DueTrims:
         for queue in machine.queues:
             if queue.dead_letters:  # Their records have yet to be copied.
                 first_offset = min(first_offset, queue.dead_letters_from)
+            if queue.kept_letters:
+                first_offset = min(first_offset, _lowest_offset(queue.kept_letters.blocks))
         first_offset = max(first_offset, machine.first_offset)
         holes = self._consumed.find(
             machine,

@@ -71,7 +71,8 @@ class PurgeQueue(Command):
     records that were given up still become dead letters.
 
     From machine version 9 on, `spares_leases` leaves the leased records unsettled. From version 27
-    on, a `letters_below` other than 0 settles only the pending dead letters below that number.
+    on, a `letters_below` other than 0 settles only the pending dead letters below that number, and
+    removes the kept ones.
     """
 
     subscription_id: str
@@ -107,7 +108,11 @@ class RecordsCancelled(Reply):
 class Redrive(Command):
     """Sends dead letters, one for each bit from `base_offset` on, back to the subscription that
     gave them up, or deletes them if none is named. A higher `operation` number than the last starts
-    a new operation, which covers the records stored at that moment."""
+    a new operation, which covers the records stored at that moment.
+
+    From machine version 30 on, `kept_by` is the id of a subscription in which the letters wait.
+    They then leave only that queue, and their records stay for the other subscriptions.
+    """
 
     operation: int
     base_offset: int = 0
@@ -115,6 +120,7 @@ class Redrive(Command):
     subscription_id: str = ""
     topic_id: str = ""
     partition: int = 0
+    kept_by: str = ""
 
 
 @dataclass(slots=True)

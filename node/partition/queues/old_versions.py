@@ -34,6 +34,8 @@ _UPDATE_FIELDS_SINCE = {
     "letter_series_from": features.OWED_LETTERS,
     "letter_copies": features.OWED_LETTERS,
     "dropped_parts": features.SHARED_EXPIRIES,
+    "kept_letters": features.KEPT_LETTERS,
+    "resumed_letters": features.KEPT_LETTERS,
 }
 ALL_UPDATE_FIELDS_SINCE = max(_UPDATE_FIELDS_SINCE.values())
 _EMPTY_UPDATE = QueueUpdate(0)

@@ -6,6 +6,8 @@
                                        ▼   │
                                       Waiting       a Lease that failed too often ──► DeadLetters
 
+Dead letters that have nowhere to go are settled, and stay in `kept_letters` (kept_letters.py).
+
 A transaction moves records from a Lease to a Prepared row (prepared_acks.py). They count as leased
 until it ends, and are then settled or fail. The leases of named consumers, which Redis clients use,
 are in the queue's `group` (redis_groups/).
@@ -18,7 +20,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
@@ -34,6 +36,7 @@ from node.partition.commands import (
     SESSIONS_MAX,
 )
 from node.partition.offset_bits import SettledOffsets, inclusive_ranges, range_bits, ranges_of
+from node.partition.queues.kept_letters import KeptLetterTable
 from node.partition.queues.rows import (
     DroppedRecords,
     History,
@@ -128,8 +131,8 @@ class Queue:
 
     Invariants:
     - Each offset below `cursor` is in `settled`, in exactly one row, or held by a pending entry of
-      the `group` or by the partition's MQTT session. After a seek, a pending dead letter may also
-      be in one of the others.
+      the `group` or by the partition's MQTT session. After a seek or a resumption, a pending dead
+      letter may also be in one of the others. Kept letters are in `settled`.
     - Offsets from `cursor` on have never been leased. The cursor skips those that are `cancelled`,
       compacted or in a hole, and never rests on the last two.
     """
@@ -148,6 +151,7 @@ class Queue:
         self.leases = LeaseTable(self.ids, self.sessions)
         self.waiting = WaitingTable(self.ids)
         self.dead_letters = DeadLetterTable(self.ids)
+        self.kept_letters = KeptLetterTable(self.ids)
         self.prepared = PreparedTable(self.ids)
         self.group: StreamGroup | None = None
         self.dropped = DroppedRecords()
@@ -199,7 +203,18 @@ class Queue:
 
     @property
     def dead_letter_records(self) -> int:
-        return self.dead_letters.records
+        return self.dead_letters.records + self.kept_letters.records
+
+    @property
+    def kept_records(self) -> int:
+        """The dead letters that stay without being part of the queue for its clients."""
+        letters = self.dead_letters
+        return self.kept_letters.records + (letters.records if letters.count_as_kept else 0)
+
+    @property
+    def given_up_records(self) -> int:
+        """How many records have ever become dead letters."""
+        return self.dead_letters.numbered_records - self.kept_letters.resumed_records
 
     @property
     def row_count(self) -> int:
@@ -208,7 +223,7 @@ class Queue:
     @property
     def tables(self) -> tuple[Mapping[int, Row], ...]:
         """The tables of all kinds of row."""
-        return self.leases, self.waiting, self.dead_letters, self.prepared
+        return self.leases, self.waiting, self.dead_letters, self.kept_letters, self.prepared
 
     def held_row(self, row_id: int) -> Lease | Prepared | None:
         """Returns a row whose records a consumer or its transaction holds."""
@@ -234,14 +249,18 @@ class Queue:
         return self.backlog_records(next_offset) + self.leased_records
 
     def needed(self, base: int, bits: int) -> int:
-        """Returns those of the records that are unsettled or pending dead letters."""
-        needed = self.settled.unsettled(base, bits)
+        """Returns those of the records that are unsettled, or pending or kept dead letters."""
+        return self.settled.unsettled(base, bits) | self.letters_among(base, bits)
+
+    def letters_among(self, base: int, bits: int) -> int:
+        """Returns those of the records that are pending or kept dead letters."""
         count = bits.bit_length()
+        found = self.kept_letters.among(base, count) if self.kept_letters else 0
         for row in self.dead_letters.values():
             if letters := within(row, base, count):
                 shift = row.base_offset - base
-                needed |= letters << shift if shift >= 0 else letters >> -shift
-        return needed & bits
+                found |= letters << shift if shift >= 0 else letters >> -shift
+        return found & bits
 
     def _removed_from(self, offset: int) -> int:
         return self.context.holes.above(offset)[0] + self.context.compacted.above(offset)[0]
@@ -411,6 +430,58 @@ class Queue:
             self.count_removed(row.cause, row.base_offset, lost, at_ms)
             self.count_removed(row.cause, row.base_offset, bits ^ lost, at_ms, is_dead_letter=True)
 
+    def keep_dead_letters(self, numbers: Sequence[int]) -> None:
+        """Applies `QueueUpdate.kept_letters`."""
+        letters = self.dead_letters
+        for row_id, row in list(letters.rows_from(numbers[0])):
+            if row.first_number >= numbers[-1]:
+                break
+            if bits := numbered(row, numbers):
+                letters.remove(row_id, row, bits)
+                self.settled.add(row.base_offset, bits)
+                self.kept_letters.keep(row, bits)
+
+    def resume_dead_letters(self, row_ids: Sequence[int]) -> None:
+        """Applies `QueueUpdate.resumed_letters`."""
+        kept = self.kept_letters
+        for row_id in row_ids:
+            if (row := kept.get(row_id)) is not None:
+                kept.remove(row_id, row, row.bits)
+                kept.resumed_records += row.bits.bit_count()
+                self.dead_letters.add(replace(row, first_number=self.dead_letters.next_number))
+
+    def remove_letters(
+        self,
+        select: Callable[[Row], int],
+        cause: Cause,
+        at_ms: int,
+        *,
+        includes_pending: bool = False,
+    ) -> int:
+        """Removes and counts the kept letters that `select` returns, and returns how many."""
+        removed = self.kept_letters.remove_selected(select)
+        if includes_pending:
+            removed += self.dead_letters.remove_selected(select)
+        offsets = SettledOffsets()
+        for base_offset, bits in removed:
+            self.has_changed = True
+            self.settled.add(base_offset, bits)
+            offsets.add(base_offset, bits)
+        records = sum(bits.bit_count() for _, bits in removed)
+        if records and (account := self.account) is not None:
+            self.context.count_removed(self.subscription_id, account, cause, records, at_ms)
+            end = max(base_offset + bits.bit_length() for base_offset, bits in removed)
+            ranges = (one for one in offsets.ranges() if one[0] < one[1])
+            account.history = account.history.added(ranges, end, cause, False, at_ms)
+        return records
+
+    def remove_kept_within(
+        self, ranges: Sequence[tuple[int, int]], cause: Cause, at_ms: int
+    ) -> None:
+        """Removes the kept letters in sorted (first, end) ranges, whose records were deleted."""
+        if self.kept_letters:
+            self.remove_letters(_selector(ranges), cause, at_ms)
+
     def discard_dead_letters(self, end_number: int) -> int:
         """Settles the pending dead letters below a number, and returns their count."""
         self.has_changed = True
@@ -507,7 +578,8 @@ class Queue:
                 group.reset()
         self.waiting.remove_selected(lambda row: row.bits)
         self.prepared.remove_selected(lambda row: row.bits)
-        self.dead_letters.remove_selected(lambda row: row.bits ^ below(row, position))
+        for letters in (self.dead_letters, self.kept_letters):
+            letters.remove_selected(lambda row: row.bits ^ below(row, position))
         if position > self.cursor:
             self._forget_cancelled_below(position)
         else:
@@ -631,19 +703,25 @@ class Queue:
         visited once, because there may be 200,000."""
         self.has_changed = True
         self.withdrawals += 1
-        firsts = [first for first, _ in ranges]
-        ends = [end for _, end in ranges]
-
-        def in_ranges(row: Row) -> int:
-            bits = 0
-            row_end = row.base_offset + row.bits.bit_length()
-            for at in range(bisect_right(ends, row.base_offset), bisect_left(firsts, row_end)):
-                bits |= within(row, firsts[at], ends[at] - firsts[at])
-            return bits
-
+        in_ranges = _selector(ranges)
         for table in (self.leases, self.waiting, self.prepared):
             if table:  # A trim visits thousands of abandoned queues.
                 table.remove_selected(in_ranges)
         if self.group is not None:
             for first, end in ranges:
                 self.group.pending.let_go(max(first, self.settled.floor), end)
+
+
+def _selector(ranges: Sequence[tuple[int, int]]) -> Callable[[Row], int]:
+    """Returns a function that finds the records of a row in sorted (first, end) ranges."""
+    firsts = [first for first, _ in ranges]
+    ends = [end for _, end in ranges]
+
+    def in_ranges(row: Row) -> int:
+        bits = 0
+        row_end = row.base_offset + row.bits.bit_length()
+        for at in range(bisect_right(ends, row.base_offset), bisect_left(firsts, row_end)):
+            bits |= within(row, firsts[at], ends[at] - firsts[at])
+        return bits
+
+    return in_ranges

@@ -29,6 +29,7 @@ _DEPARTED = b"redrives/departed/"
 # The core segment is a head, followed by a transfer if there is one. `_encode` lists their fields.
 _HEAD = struct.Struct("<QQQQQQQ")
 _TRANSFER = struct.Struct("<QQIIHH")
+_KEPT_BY_BYTES = struct.Struct("<H")  # from machine version 30 on, and only if there is such an id
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,7 @@ class DepartingLetters:
     subscription_id: str
     topic_id: str
     partition: int
+    kept_by: str = ""  # as in Redrive
 
 
 class Redrives:
@@ -74,7 +76,9 @@ class Redrives:
             self._operation = command.operation
             self._end_offset = next_offset
             self._moved_count = 0
-        bits = self.departed.unsettled(command.base_offset, command.bits)
+        bits = command.bits
+        if not command.kept_by:
+            bits = self.departed.unsettled(command.base_offset, bits)
         if bits and self.departing is None:
             self._moved_count += bits.bit_count()
             if command.subscription_id:
@@ -85,9 +89,10 @@ class Redrives:
                     command.subscription_id,
                     command.topic_id,
                     command.partition,
+                    command.kept_by,
                 )
                 self._next_number += bits.bit_count()
-            else:  # Letters without a destination are deleted.
+            elif not command.kept_by:  # Letters without a destination are deleted.
                 self.departed.add(command.base_offset, bits)
         return Redriven(self._end_offset, self._moved_count)
 
@@ -109,6 +114,7 @@ class Redrives:
                 letters,
                 topic_id=ids[letters.topic_id],
                 subscription_id=ids[letters.subscription_id],
+                kept_by=ids.get(letters.kept_by, letters.kept_by),
             )
 
     def state_of(self, operation: int) -> Redriven | None:
@@ -122,10 +128,10 @@ class Redrives:
         if letters is not None and letters.first_number == command.number:
             self._has_changed = True
             self.departing = None
-            if command.have_arrived:
-                self.departed.add(letters.base_offset, letters.bits)
-            else:
+            if not command.have_arrived:
                 self._moved_count -= letters.bits.bit_count()
+            elif not letters.kept_by:
+                self.departed.add(letters.base_offset, letters.bits)
         return Redriven(self._end_offset, self._moved_count)
 
     @property
@@ -224,7 +230,10 @@ class Redrives:
             len(topic_id),
             len(subscription_id),
         )
-        return b"".join((head, transfer, bits, topic_id, subscription_id))
+        parts = [head, transfer, bits, topic_id, subscription_id]
+        if kept_by := letters.kept_by.encode():
+            parts += (_KEPT_BY_BYTES.pack(len(kept_by)), kept_by)
+        return b"".join(parts)
 
     def _decode(self, data: bytes) -> None:
         reader = SegmentReader(_CORE, data)
@@ -244,6 +253,7 @@ class Redrives:
             bits = int.from_bytes(reader.take(bits_size), "little")
             topic_id = reader.text(topic_size)
             subscription_id = reader.text(id_size)
+            kept_by = "" if reader.is_at_end else reader.text(*reader.numbers(_KEPT_BY_BYTES))
             self.departing = DepartingLetters(
-                number, base_offset, bits, subscription_id, topic_id, partition
+                number, base_offset, bits, subscription_id, topic_id, partition, kept_by
             )

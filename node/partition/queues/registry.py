@@ -1,8 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
-The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/route`, `/rows/<block>`,
-`/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed ones are written, so a
-lease that lasts for hours is written once.
+The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/resumed`, `/route`,
+`/rows/<block>`, `/sessions`, `/settled/<block>`, `/totals` and `/group/...`. Only changed ones are
+written, so a lease that lasts for hours is written once.
 
 `freeze` returns each changed segment with a function that encodes it later, or with None if the
 checkpoint must delete it.
@@ -128,14 +128,18 @@ class Queues:
                 setattr(counts, name, 0)
         return taken
 
-    def dead_letter_offsets(self, machine_version: int) -> SettledOffsets:
-        """Returns the offsets of the pending dead letters, whose batches must be kept."""
+    def dead_letter_offsets(
+        self, machine_version: int, *, with_kept: bool = False
+    ) -> SettledOffsets:
+        """Returns the offsets of the pending dead letters, whose batches must stay."""
         offsets = SettledOffsets()
         # In older versions a row lies within one batch, so its first record is enough.
         needs_all = machine_version >= features.LETTERS_ACROSS_BATCHES
         for queue in self:
             for row in queue.dead_letters.values():
                 offsets.add(row.base_offset, row.bits if needs_all else 1 << first_bit(row.bits))
+            for base_offset, bits in queue.kept_letters.offsets() if with_kept else ():
+                offsets.add(base_offset, bits)
         return offsets
 
     # --- checkpoints -----------------------------------------------------------------------------
@@ -184,6 +188,8 @@ class Queues:
             queue.sessions.presence.update(presence)
         elif kind == b"dropped":
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
+        elif kind == b"resumed":
+            (queue.kept_letters.resumed_records,) = SegmentReader(name, data).numbers(_NUMBER)
         elif kind == b"route":
             queue.dead_letters.route = decode_route(name, data)
         elif kind == b"series":
@@ -213,6 +219,9 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     if queue.dropped != DroppedRecords():
         dropped = VERSION_BYTE + _DROPPED.pack(*astuple(queue.dropped))
         frozen.append((prefix + b"dropped", lambda: dropped))
+    if queue.kept_letters.resumed_records:
+        resumed = VERSION_BYTE + _NUMBER.pack(queue.kept_letters.resumed_records)
+        frozen.append((prefix + b"resumed", lambda: resumed))
     if queue.dead_letters.route is not None:
         frozen.append((prefix + b"route", partial(encode_route, queue.dead_letters.route)))
     if queue.dead_letters.series != INITIAL_SERIES:
@@ -263,8 +272,10 @@ def _restore_row(queue: Queue, row_id: int, row: Row) -> None:
         queue.waiting.add(row, row_id)
     elif isinstance(row, Prepared):
         queue.prepared.add(row, row_id)
-    else:
+    elif row.first_number:
         queue.dead_letters.add(row, row_id)
+    else:
+        queue.kept_letters.add(row, row_id)
 
 
 def _encode_core(queue: Queue) -> bytes:

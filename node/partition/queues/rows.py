@@ -231,6 +231,14 @@ def within(row: Row, first: int, count: int) -> int:
     return row.bits & range_bits(shift, min(count, row.bits.bit_length()))
 
 
+def overlap(row: Row, base: int, bits: int) -> int:
+    """Returns the bits of the row's records that are also among `bits`, which begin at `base`."""
+    shift = base - row.base_offset
+    if shift >= row.bits.bit_length():
+        return 0
+    return row.bits & (bits << shift if shift >= 0 else bits >> -shift)
+
+
 def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
     """Returns the bits of the row's records among the sorted offsets, and adds them to `found`."""
     end = row.base_offset + row.bits.bit_length()

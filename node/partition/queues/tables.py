@@ -308,14 +308,16 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
     Numbers increase with row ids and never change.
 
     `route` is the latest exchange that a leader has recorded, and letter_series.py explains
-    `series`. Two notes of the leader are not replicated state: the `wait_reason` for those who
-    describe the queue, and the number below which it has `attempted` to move all letters.
+    `series`. Three notes of the leader are not replicated state: the `wait_reason` for those who
+    describe the queue, whether the waiting letters `count_as_kept`, and the number below which it
+    has `attempted` to move all letters.
     """
 
     __slots__ = (
         "_base_offset",
         "_row_ids",
         "attempted",
+        "count_as_kept",
         "next_number",
         "route",
         "series",
@@ -328,6 +330,7 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         self.route: LetterRoute | None = None
         self.series: tuple[LetterSeries, ...] = INITIAL_SERIES
         self.wait_reason = ""
+        self.count_as_kept = False
         self.attempted = 0
         self._row_ids: list[int] = []  # the keys, for a binary search
         self._base_offset: int | None = None  # None if it must be computed again
@@ -397,9 +400,21 @@ class DeadLetterTable(RowTable[rows.DeadLetters]):
         changed = series.with_copies(self.number_from(series.first_number), number, copies)
         self.series = tuple(changed if one is series else one for one in self.series)
 
+    def number_after_rows(self, count: int) -> int:
+        """Returns the first number beyond this many of the oldest rows."""
+        return self[self._row_ids[count]].first_number if count < len(self) else self.next_number
+
     @property
-    def given_up_records(self) -> int:
-        """How many records have ever got a number. The modulo discounts `skip_numbers`."""
+    def waiting_below(self) -> int:
+        """The number below which letters wait for a destination, or 0 if none does. It leaves
+        out those that are about to pass the waiting ones. For the leader only."""
+        if not (self and self.wait_reason):
+            return 0
+        return self.attempted if self.attempted > self.first_number else self.next_number
+
+    @property
+    def numbered_records(self) -> int:
+        """How many numbers have been given out. The modulo discounts `skip_numbers`."""
         return (self.next_number - 1) % SKIPPED_LETTER_NUMBERS
 
     def skip_numbers(self, *, includes_pending: bool) -> None:

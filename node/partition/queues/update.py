@@ -38,7 +38,19 @@ FINAL_REASONS = {
 }
 # Begins the reason of a rejection that goes to ActiveMQ.DLQ unless its queue has a target.
 DEFAULT_TARGET_PREFIX = "%default:"
+# With these reasons, a client of another protocol has asked to discard a record unless its queue
+# has a target.
+REJECTED = "rejected"
+SHARE_REJECTED = "the consumer rejected the record"
+DISCARDING_REASONS = (REJECTED, SHARE_REJECTED)
+# Begins a reason that would otherwise discard the record, although its consumer has not asked to.
+KEEP_PREFIX = "%keep:"
 RECLAIM_PREFIX = "%reclaimed-"
+
+
+def shown_reason(reason: str) -> str:
+    """Returns the reason of a dead letter or a failed attempt as its consumer has given it."""
+    return reason.removeprefix(DEFAULT_TARGET_PREFIX).removeprefix(KEEP_PREFIX)
 
 
 def backoff_ms(failed_attempts: int, first_ms: int, longest_ms: int) -> int:
@@ -291,3 +303,7 @@ class QueueUpdate:
     letter_copies: tuple[LetterCopies, ...] = ()
     letter_copies_from: int = 0
     dropped_parts: tuple[ExpiredPart, ...] = ()  # for the `dropped` rows that keep some records
+
+    # From machine version 30 on (kept_letters.py):
+    kept_letters: tuple[int, ...] = ()  # Column: (first number, end number).
+    resumed_letters: tuple[int, ...] = ()  # ids of rows of kept letters

@@ -104,6 +104,10 @@ class UpdateApplier:
                 sort_new_records(queue, sorting, next_offset)
         if update.dead_lettered_below:
             queue.confirm_dead_letters(update, self._wall_time_ms)
+        if update.kept_letters:
+            queue.keep_dead_letters(update.kept_letters)
+        if update.resumed_letters:
+            queue.resume_dead_letters(update.resumed_letters)
         if update.letter_route is not None:
             queue.dead_letters.route = update.letter_route
         if update.letter_series_from:

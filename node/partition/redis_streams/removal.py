@@ -140,6 +140,8 @@ def remove_ranges(machine: Partition, ranges: Sequence[Range], cause: Cause) -> 
     for queue in machine.queues:
         queue.remove_deleted(deleted)
     deletion.count(cause, deleted)
+    for queue in machine.queues:
+        queue.remove_kept_within(deleted, cause, machine.wall_time_ms)
     return (*effects, EntriesDeleted())
 
 

@@ -50,7 +50,7 @@ _SUMS = {
     "leased_records": "Records that consumers hold, in partitions led by this node.",
     "delayed_records": "Records of the backlog that failed or were set aside until a given time.",
     "dead_lettering_records": (
-        "Records that were given up and are not in the dead-letter topic yet."
+        "Dead letters that are on their way to their target, or that the queue keeps."
     ),
     # These totals are gauges because they move to another node with the partition's leadership.
     "retention_dropped_records": (

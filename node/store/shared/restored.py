@@ -74,6 +74,8 @@ def _may_have_work(catalog: TopicCatalog, store: InstanceStore, subscription: Su
         return True  # It has yet to be opened.
     if queue.sessions or queue.leases or queue.waiting or queue.dead_letters:
         return True
+    if queue.kept_letters and settings.keeps_dead_letters:
+        return True
     batches = list(islice(store.index.rows(queue.done_below), _BATCHES_MAX + 1))
     if len(batches) > _BATCHES_MAX:
         return True

@@ -54,6 +54,7 @@ def keyed(count):
 
 STRATEGY = {"dead_letter_strategy": pb.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE}
 AT_LEAST_ONCE = STRATEGY | REJECT
+AT_MOST_ONCE = {"dead_letter_strategy": pb.DEAD_LETTER_STRATEGY_AT_MOST_ONCE}
 RETRY_S = 11  # of virtual time, which is more than the longest pause between two attempts
 
 

@@ -76,6 +76,21 @@ async def test_they_take_the_route_that_replaces_the_queue(cluster, *, monkeypat
     assert await other.values() == numbers(2)
 
 
+@pytest.mark.parametrize("settings", [{}, AT_LEAST_ONCE])
+@with_api(nodes=1)
+async def test_a_redeclared_queue_gets_them_after_their_leader_has_died(
+    cluster, *, monkeypatch, settings
+):
+    source, appends = await in_flight(cluster, monkeypatch, **settings)
+    await delete(Declared(cluster, "dead"))
+    successor = await declared(cluster, "dead")
+    await bind(cluster, "failed", "dead")
+    await restart(cluster)  # The source has never had an answer.
+    appends.released.set()
+    assert await outcomes(source) == dict(kept=2)
+    assert await successor.values() == numbers(2)
+
+
 @pytest.mark.parametrize("keeps_topic", [False, True])
 @pytest.mark.parametrize("is_answered", [False, True])
 @with_api(nodes=1)

@@ -17,9 +17,9 @@ from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.letters import (
     AT_LEAST_ONCE,
+    AT_MOST_ONCE,
     REJECT,
     RETRY_S,
-    STRATEGY,
     bind,
     create,
     delete,
@@ -139,9 +139,9 @@ async def test_waiting_letters_fill_their_queue(cluster, *, limit):
     assert (await delete(source)).deleted_messages == 3
 
 
-@pytest.mark.parametrize("settings", [REJECT, STRATEGY])
+@pytest.mark.parametrize("settings", [AT_MOST_ONCE, AT_MOST_ONCE | REJECT])
 @with_api(nodes=1)
-async def test_a_refused_copy_is_otherwise_dropped_with_an_event(cluster, *, settings):
+async def test_at_most_once_drops_a_refused_copy_with_an_event(cluster, *, settings):
     await declared(cluster, "one", length_max=1, **REJECT)
     await declared(cluster, "three", length_max=3, **REJECT)
     await bind(cluster, "amq.fanout", "one", "three")
@@ -167,16 +167,18 @@ async def test_a_full_quorum_queue_refuses_only_letters_that_wait(cluster, *, se
 
 
 @with_api(nodes=1)
-async def test_a_letter_that_its_destination_filters_out_is_dropped(cluster):
+async def test_at_most_once_drops_a_letter_that_its_destination_filters_out(cluster):
     await create(cluster, "picky", queue={"subject_filter": "a"})
     await bind(cluster, "amq.fanout", "picky")
-    source = await declared(cluster, dead_letter_exchange="amq.fanout")
+    source = await declared(cluster, dead_letter_exchange="amq.fanout", **AT_MOST_ONCE)
     await reject_new(source, *with_keys("abb"))
     assert await outcomes(source, after_s=1) == dict(kept=1, dropped=2)
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(("settings", "passed_on"), [({}, [b"job"]), (AT_LEAST_ONCE, [])])
+@pytest.mark.parametrize(
+    ("settings", "passed_on"), [(AT_MOST_ONCE, [b"job"]), ({}, []), (AT_LEAST_ONCE, [])]
+)
 @with_api(nodes=1)
 async def test_retries_do_not_multiply_what_a_full_queue_passes_on(cluster, *, settings, passed_on):
     last = await declared(cluster, "last")
@@ -220,10 +222,10 @@ async def test_letters_outlast_their_policy_their_leader_and_many_attempts(clust
     await asyncio.sleep(1)
     await reject_new(source, b"without an exchange")
     await source.avoid_leader().stop()
-    assert await outcomes(source, after_s=7 * RETRY_S) == dict(dropped=1, waiting=3)
+    assert await outcomes(source, after_s=7 * RETRY_S) == dict(waiting=4)
     failed.via = source.via
     hold(failed, 0)
-    assert await outcomes(source) == dict(dropped=1, kept=3)
+    assert await outcomes(source) == dict(waiting=1, kept=3)
     assert await failed.values() == numbers(3)
 
 

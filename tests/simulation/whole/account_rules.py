@@ -11,11 +11,13 @@ from tests.simulation.whole.ledger import NEVER
 class Expectation:
     """Has the least and the most for terms of an account, which differ where an outcome is unknown.
 
-    `causes` has the most messages that may have left for each cause that was asked for.
+    `causes` has the most messages that may have left for each cause that was asked for. `discards`
+    is the most rejections that have asked to discard their message.
     """
 
     terms: dict = field(default_factory=dict)
     causes: dict = field(default_factory=dict)
+    discards: float = NEVER
 
 
 def by_cause(*counts):
@@ -42,6 +44,10 @@ def violations(name, account, expected, facts):
         facts[f"accounts: {term} compared {'exactly' if least == most else 'with bounds'}"] += 1
         if not least <= getattr(account, term) <= most:
             yield f"account differs in {term}", f"{name}, not {least} to {most}: {_shown(account)}"
+    removed = by_cause(*account.removals)
+    if removed["delivery_limit"] or removed["rejection"] > expected.discards:
+        text = f"{name} may discard {expected.discards} failed messages: {_shown(account)}"
+        yield "removal that nobody chose", text
     allowed = expected.causes | {"unspecified": NEVER if account.began_late else 0}
     for cause, count in by_cause(*account.removals, *account.dead_letters).items():
         facts[f"accounts: left by {cause}"] += count

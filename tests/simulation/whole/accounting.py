@@ -14,6 +14,8 @@ from tests.simulation.whole.delivery_rules import has_one_copy
 from tests.simulation.whole.ledger import NEVER, now
 
 _CLOCK_ERROR_S = 0.005  # Brokers count whole milliseconds.
+# A rejection by these consumers asks a queue without a target to discard the message.
+_DISCARDING = ("AMQP", "share group")
 _COUNTED_AS = {
     "rejected": "rejection",
     "expired": "ttl",
@@ -30,7 +32,8 @@ class FinalState:
     `waiting` has pairs of a message and a queue. `totals` has the counts of "expired" and
     "exhausted" records by queue. `node_totals` has those of "evicted" and "overflowed" records, or
     is None if a crash may have lost counts. `accounts` has the MessageAccount of each queue.
-    `default_dead_letters` counts what ActiveMQ.DLQ has received.
+    `default_dead_letters` counts what ActiveMQ.DLQ has received. `kept` has pairs like `waiting`,
+    for the dead letters that stay in queues without a target.
     """
 
     waiting: set
@@ -38,6 +41,7 @@ class FinalState:
     node_totals: dict | None
     accounts: dict = field(default_factory=dict)
     default_dead_letters: float = 0
+    kept: list = field(default_factory=list)
 
 
 class Accounting:
@@ -90,6 +94,7 @@ class Accounting:
         has_copies = not all(self._arrives_once(one, queue) for one in possible)
         stored = [one for one in possible if self._was_stored(one, queue)]
         left = sum((one, queue) in waiting for one in possible)
+        kept = sum(place is queue for _, place in self._state.kept)
         acks = sum(len(ledger.acts("ack", one, queue)) for one in possible)
         settled = [
             one
@@ -103,6 +108,8 @@ class Accounting:
             _COUNTED_AS.get(cause, cause) for some in causes.values() for cause in some
         )
         expected = Expectation(causes=dict.fromkeys(counts, NEVER) if has_copies else dict(counts))
+        rejections = (h for one in possible for h in ledger.acts("reject", one, queue))
+        expected.discards = sum(h.consumer.startswith(_DISCARDING) for h in rejections)
         if ledger.was_redriven(queue):
             expected.causes["redrive"] = NEVER
             settled = []
@@ -110,7 +117,7 @@ class Accounting:
             "received": (len(stored), NEVER if has_copies else len(possible)),
             "acknowledged": (len(settled), acks),
             "waiting": (left, NEVER if has_copies else left),
-            "in_flight": (0, 0),
+            "in_flight": (kept, kept),
         }
         if (letters := self._dead_letters_for(queue)) is not None:
             expected.terms["received"] = max(len(stored), letters), letters
@@ -158,7 +165,10 @@ class Accounting:
             self.facts[outcome] += 1
             return
         causes = self._causes(message, queue, now())
-        if causes:
+        if causes and not queue.targets:
+            text = f"{message} left {queue.name} ({' or '.join(causes)}), which has not kept it"
+            self.violations.append(("removal that nobody chose", text))
+        elif causes:
             targets = ", ".join(target.name for target in queue.targets)
             text = f"{message} left {queue.name} ({' or '.join(causes)}) but is not in {targets}"
             self.violations.append(("lost dead letter", text))
@@ -221,9 +231,11 @@ class Accounting:
         ):
             return "redriven"
         causes = self._causes(message, queue, now())
+        if (message, queue) in self._state.kept and {"rejected", "exhausted"} & set(causes):
+            return "kept as a dead letter"
         has_arrived = queue.targets and all(self._outcome(message, t, path) for t in queue.targets)
         if not has_arrived:
-            causes = [cause for cause in causes if _discards(queue, cause)]
+            causes = [cause for cause in causes if self._may_remove(message, queue, cause)]
         if not causes:
             return ""
         # A record that was discarded on its way has never come here.
@@ -231,6 +243,13 @@ class Accounting:
             self._removed[queue][message] = causes
         cause = causes[0] if len(causes) == 1 else "several possible causes"
         return f"{'dead-lettered' if has_arrived else 'dropped'}, {cause}"
+
+    def _may_remove(self, message, queue, cause):
+        """Returns whether somebody has chosen that this cause ends the record in this queue."""
+        if cause == "rejected" and not queue.targets:
+            consumers = [one.consumer for one in self._ledger.acts("reject", message, queue)]
+            return any(name.startswith((*_DISCARDING, "STOMP")) for name in consumers)
+        return cause != "exhausted" and _discards(queue, cause)
 
     def _causes(self, message, queue, until):
         """Returns the reasons for which the queue may have given the record up by that time."""

@@ -6,6 +6,7 @@ from math import inf
 
 from node.base.records.groups import group_of
 from quorumq.errors import LeaseLost, NotFound
+from quorumq.v1.admin_pb2 import RECORD_STATE_DEAD_LETTERING
 from tests.simulation.whole import account_rules, delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
 from tests.simulation.whole.layout import SUBSCRIPTION
@@ -26,7 +27,7 @@ async def drain(world):
     deadline, clean_passes = now() + _DRAIN_S_MAX, 0
     # One pass could miss a record that moves to a queue that the pass has already visited.
     while clean_passes < 2:
-        waiting, due = set(), []
+        waiting, kept, due = set(), [], []
         for queue in world.layout.queues:
             # A transaction that its client has left hides the later records until it times out.
             for one in (await world.client.admin.describe_topic(queue.name)).partitions:
@@ -39,7 +40,9 @@ async def drain(world):
             delayed_in = set()
             for one in await unsettled(world, queue):
                 message = world.ledger.messages[one.record.value]
-                if message.delay_ms == LONG_DELAY_MS and queue in message.route.queues:
+                if one.state == RECORD_STATE_DEAD_LETTERING and not queue.targets:
+                    kept.append((message, queue))
+                elif message.delay_ms == LONG_DELAY_MS and queue in message.route.queues:
                     waiting.add((message, queue))
                     delayed_in.add(one.partition)
                 elif _awaits_older_partition(queue, one, delayed_in):
@@ -60,7 +63,8 @@ async def drain(world):
             cause: sum(node.counters[name] for node in nodes)
             for cause, name in _NODE_COUNTERS.items()
         }
-    return FinalState(waiting, totals, node_totals, accounts, await _default_dead_letters(world))
+    default_dead_letters = await _default_dead_letters(world)
+    return FinalState(waiting, totals, node_totals, accounts, default_dead_letters, kept)
 
 
 async def _default_dead_letters(world):

@@ -31,6 +31,10 @@ MUTANTS = {
     "consent_covers_any_loss": Mutant(
         "removed more than announced", {"node.base.consent:_covers": "return True"}
     ),
+    "queue_drops_what_it_gives_up": Mutant(
+        "removal that nobody chose",
+        {"node.delivery.dead_letters.mover:_is_meant_to_go": "return True"},
+    ),
     "copy_owns_the_remote_store": Mutant(
         "bystander unreadable",
         {"node.log.tiering.ownership:StoreOwnership._find_refusal": "return ''"},

@@ -25,7 +25,7 @@ async def consume(
             await client.send("t", value, key=key, headers=[("a=b", b"\0" * 140_000)])
         async with client.consumer("t", "q", window_records=1) as consumer:
             idle = IdleWatch(client, consumer, idle_s=None, timeout_s=10.0)
-            await Commands(client, consumer, command, len(records), idle=idle).run(1)
+            await Commands(consumer, command, len(records), idle=idle).run(1)
 
 
 async def test_every_key_reaches_the_command(tmp_path: Path) -> None:

@@ -8,28 +8,20 @@ from node.cli.messages.consume import Commands, IdleWatch
 from quorumq.testing import MemoryBroker
 
 
-@pytest.mark.parametrize(
-    ("dead_letter_topic", "told"),
-    [
-        (
-            "",
-            "warning: the command ended with 1 at 0:0, and q has no dead-letter topic: the record"
-            " does not come again\n",
-        ),
-        ("dead", ""),
-    ],
-)
-async def test_what_is_given_up_for_good_is_told(
-    dead_letter_topic: str, told: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(("exit_code", "is_kept"), [(1, True), (9, False), (75, False)])
+async def test_a_failed_record_is_discarded_only_on_request(
+    exit_code: int, is_kept: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with MemoryBroker() as broker, await broker.connect() as client:
         for topic in ("t", "dead"):
             await client.admin.create_topic(topic)
-        await client.admin.create_subscription(
-            "t", "q", kind="queue", dead_letter_topic=dead_letter_topic
-        )
+        await client.admin.create_subscription("t", "q", kind="queue", dead_letter_topic="dead")
         await client.send("t", b"")
         async with client.consumer("t", "q") as consumer:
             idle = IdleWatch(client, consumer, idle_s=None, timeout_s=10.0)
-            await Commands(client, consumer, "exit 1", 1, idle=idle).run(1)
-    assert capsys.readouterr().err == told
+            await Commands(consumer, f"exit {exit_code}", 1, idle, (9, 75)).run(1)
+        (left,) = (await client.admin.describe_subscription("t", "q")).partitions
+        assert left.backlog_records + left.leased_records == 0
+        async with client.reader("dead", follow=False) as reader:
+            assert len([one async for one in reader]) == is_kept
+    assert ("becomes a dead letter" in capsys.readouterr().err) == is_kept

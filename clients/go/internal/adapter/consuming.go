@@ -109,6 +109,8 @@ func settle(ctx context.Context, c *command) (_ any, err error) {
 		d.Ack()
 	case c.Action == "release":
 		d.Release()
+	case c.Action == "discard":
+		err = d.Discard()
 	case c.Action == "dead_letter":
 		err = d.DeadLetter(c.Reason, each(c.Headers, header.convert)...)
 	case c.DelayMs != nil:

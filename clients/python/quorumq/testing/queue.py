@@ -231,7 +231,8 @@ class MemoryQueue(MemorySubscription):
     def _dead_letter(self, place: tuple[int, int], row: QueueRow, letter: pb.DeadLetter) -> None:
         row.failures.append(Failure(self._clock.now_ms(), letter.reason))
         del self._backlogs[place[0]].rows[place[1]]
-        self._give_up(self, place, row, letter)
+        if not letter.discard:
+            self._give_up(self, place, row, letter)
 
     # -------------------------------------------------------------- what a MemorySubscription needs
 

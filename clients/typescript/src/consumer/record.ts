@@ -23,8 +23,10 @@ export interface ConsumedRecord extends ReceivedRecord {
   release(): void;
   /** Counts a failure and redelivers the record after `delayMs`, by default with the subscription's backoff. */
   retry(options?: { delayMs?: number; reason?: string }): void;
-  /** Moves the record to the dead-letter topic, with additional headers. Streams throw `FEATURE_NOT_ENABLED`. */
+  /** Makes the record a dead letter, with additional headers. Streams throw `FEATURE_NOT_ENABLED`. */
   deadLetter(options?: { reason?: string; headers?: HeadersInit }): void;
+  /** Removes the record for good, without making it a dead letter. Streams throw `FEATURE_NOT_ENABLED`. */
+  discard(): void;
   /** Sets the lease's deadline to `leaseMs` from now. It has no effect if leases last as long as the session. */
   extend(leaseMs?: number): void;
   /** Sends the settlement at once and waits for its confirmation. Rejects with `LEASE_LOST` if it came too late. */
@@ -265,6 +267,10 @@ class RecordHandle implements ConsumedRecord {
     const bytes = encoded.reduce((sum, { name, value }) => sum + Buffer.byteLength(name) + (value?.length ?? 0), 0);
     integer("the size of the headers", bytes, 0, 32 * 1024);
     this.#held.settle({ case: "deadLetter", value: { reason: cutReason(reason), headers: encoded } });
+  }
+
+  discard(): void {
+    this.#held.settle({ case: "deadLetter", value: { discard: true } });
   }
 
   extend(ms?: number): void {

@@ -252,7 +252,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} ({{ $labels.subscription }}) can not be stored: its dead-letter topic is missing or full, or a queue behind its dead-letter exchange is unavailable."
+          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} ({{ $labels.subscription }}) stay in their queue, because its dead-letter target is unset, missing, full or unavailable. `quorumq dlq list` shows them."
       - alert: QuorumqScheduleOverdue
         expr: max by (job) (quorumq_schedule_overdue_seconds) > 60
         for: 5m

@@ -26,6 +26,7 @@ from node.partition.accounts.account import Account
 from node.partition.queues.lease_deadlines import deadline_of
 from node.partition.queues.queue import Queue
 from node.partition.queues.rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.partition.queues.update import shown_reason
 from node.partition.redis_groups.context import history_of
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
@@ -217,6 +218,8 @@ class Inspection:
             if explain_removal(delivery, queue.account) is None:
                 delivery.removal_cause = REMOVAL_CAUSE_CANCELLATION
                 delivery.notes.append("It was cancelled before it was ever delivered.")
+        elif queue.letters_among(self.offset, 1) and queue.settled.holds_all(self.offset, 1):
+            await self._inspect_unsettled(delivery, row, queue, stored)  # The queue keeps it.
         elif queue.settled.holds_all(self.offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
         elif self.local.store.machine.mqtt.holds(queue, self.offset):
@@ -314,7 +317,7 @@ class Inspection:
         machine = self.local.store.machine
         removed = explain_removal(delivery, account)
         is_known = removed is not None or is_covered(account, self.offset)
-        if queue is not None and queue.dead_letters.given_up_records:
+        if queue is not None and queue.given_up_records:
             is_letter = removed is not None and removed.is_dead_letter
             inspected.may_be_given_up = is_letter or not is_known or queue.seeks > 0
         if account is not None and is_known and removed is None:
@@ -351,7 +354,7 @@ class Inspection:
             delivery.waits.extend(prepared_waits(machine, [row.transaction], what))
         elif isinstance(row, DeadLetters):
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
-            delivery.dead_letter.reason = row.reason
+            delivery.dead_letter.reason = shown_reason(row.reason)
             delivery.dead_letter.at_ms = row.given_up_at_ms
         elif self.offset >= machine.stable_offset:
             delivery.state = pb.TRACE_STATE_WAITING
@@ -408,7 +411,7 @@ def _possible_removals(
     removals = ["cancelled", "purged"]
     if queue.seeks:
         removals.append("skipped by a seek")
-    if queue.dead_letters.given_up_records:
+    if queue.given_up_records:
         removals.append("given up")
     verb = "dropped" if rules is None or rules.dead_letter_exchange is None else "dead-lettered"
     if record.expires_at_ms or record.ttl_ms or (rules and rules.message_ttl_ms is not None):
@@ -434,4 +437,4 @@ def _add_history(delivery: pb.DeliveryTrace, history: History) -> None:
     delivery.delivery_count = history.delivery_count
     delivery.failed_attempts = history.failed_attempts
     for attempt in history.attempts:
-        delivery.attempts.add(at_ms=attempt.at_ms, reason=attempt.reason)
+        delivery.attempts.add(at_ms=attempt.at_ms, reason=shown_reason(attempt.reason))

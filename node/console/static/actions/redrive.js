@@ -103,3 +103,17 @@ export function redriveRecords(dead_letter_topic, group, letters, discard) {
     },
   });
 }
+
+/** Redrives all dead letters that stay in a queue, or redrives or discards one of them.
+ * @param {string} dead_letter_topic
+ * @param {string} kept_by
+ * @param {{partition: number, offset: number}} [letter] */
+export function redriveKept(dead_letter_topic, kept_by, letter, discard = false) {
+  const origin = { source_topic: dead_letter_topic, source_subscription: kept_by, reason: "" };
+  const records = letter && [{ partition: letter.partition, offset: letter.offset }];
+  const selected = records ? { selection: { dead_letter_topic, records } } : { dead_letter_topic };
+  openForm({
+    ...wording(discard, letter ? "1 dead letter" : "all dead letters", origin),
+    run: () => run({ ...selected, kept_by, discard }),
+  });
+}

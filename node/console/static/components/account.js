@@ -1,7 +1,9 @@
 // Shows what has become of the messages of a queue or a subscription.
 
+import { redriveKept } from "../actions/redrive.js";
 import { discardDeadLetters } from "../actions/subscriptions.js";
 import { count, enumLabel, plural, relative, timestamp } from "../lib/format.js";
+import { subscriptionHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 import { badge, button, card, facts } from "./page.js";
@@ -72,11 +74,17 @@ function waitingLetters(account, topic, subscription) {
   if (waiting === undefined) return undefined;
   return notice("warning", [
     `${plural(waiting, "dead letter")} cannot leave, because ${reason}. `,
-    subscription &&
+    subscription && [
+      html`<a class="button" href=${subscriptionHref(topic, subscription, "records", { state: "dead" })}>Show dead letters</a> `,
+      button("Redrive dead letters", () => redriveKept(topic, subscription), {
+        allowed: can("ADMIN", topic, subscription),
+      }),
+      " ",
       button("Discard dead letters", () => discardDeadLetters(topic, subscription, waiting), {
         kind: "destructive",
         allowed: can("ADMIN", topic, subscription),
       }),
+    ],
   ]);
 }
 

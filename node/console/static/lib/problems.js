@@ -170,7 +170,7 @@ function* spaceHolders({ name, blocking_transaction: blocking, withheld_records 
     yield `It keeps ${plural(withheld_records, "record")} until transaction ${blocking.transaction_id} ends or is aborted.`;
   }
   if (subscriptions.some((it) => it.dead_letter_wait_reason)) {
-    yield "It keeps all records from its first waiting dead letter on, until those leave or are discarded.";
+    yield "It keeps the batches of its waiting dead letters, until those leave or are discarded.";
   }
   if (subscriptions.some(isMqttSession)) {
     yield "It is the backlog of an MQTT session, and is deleted with the session.";
@@ -392,14 +392,14 @@ export function* subscriptionProblems(it, samples) {
       `The dead-letter ${it.dead_letter_topic ? "topic" : "exchange"} of ${name} does not exist`,
       it.dead_letter_topic
         ? `Create the topic ${shortName(it.dead_letter_topic)}. Until then, its dead letters wait.`
-        : "Create the exchange and bind a queue. Until then, its dead letters are discarded, " +
-            "unless its strategy is at-least-once.",
+        : "Create the exchange and bind a queue. Until then, its dead letters wait, " +
+            "unless its strategy is at-most-once.",
     );
   } else if (it.dead_letter_wait_reason) {
     yield to("View settings", "settings")(
       "warning",
       `${plural(it.dead_lettering_records, "dead letter")} of ${name} not stored yet`,
-      `They wait because ${it.dead_letter_wait_reason}. Repair their destination, or discard them in the queue's summary.`,
+      `They wait because ${it.dead_letter_wait_reason}. Repair their destination, or redrive or discard them in the queue's summary.`,
     );
   } else if (pending.length && pending.every(Boolean)) {
     yield to("View settings", "settings")(

@@ -98,7 +98,7 @@ export function DeadLetterTopics() {
           empty: empty(
             "dead-letters",
             "No queue has a dead-letter topic or exchange",
-            "Set one in a queue's settings to keep the records that fail for good.",
+            "A queue without one keeps its dead letters itself.",
           ),
           columns: [
             {
@@ -127,8 +127,35 @@ export function DeadLetterTopics() {
         }),
       ),
     )}
+    ${all.data && keptLetters(all.data)}
     ${all.data && expiredMessages(all.data)}
   <//>`;
+}
+
+/** @param {Api.GetStatisticsResponse} statistics */
+function keptLetters({ subscriptions }) {
+  const rows = subscriptions.filter((it) => it.dead_letter_wait_reason);
+  if (!rows.length) return undefined;
+  return card(
+    "Kept in their queues",
+    table({
+      label: "Queues that keep dead letters",
+      rows,
+      id: (it) => JSON.stringify([it.topic, it.name]),
+      columns: [
+        {
+          label: "Queue",
+          cell: (it) =>
+            link(
+              subscriptionHref(it.topic, it.name, "records", { state: "dead" }),
+              subscriptionLabel(it.topic, it.name),
+            ),
+        },
+        { label: "They stay because", kind: "wide", cell: (it) => it.dead_letter_wait_reason },
+        numeric("Dead letters", (it) => it.dead_lettering_records),
+      ],
+    }),
+  );
 }
 
 /** Lists the targets of delay queues that nobody consumes, since those may hold expired messages.

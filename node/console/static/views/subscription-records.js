@@ -1,5 +1,6 @@
 // Lists the records that a queue has not settled.
 
+import { redriveKept } from "../actions/redrive.js";
 import { openForm } from "../components/form.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
@@ -22,12 +23,14 @@ const FILTERS = {
   waiting: "Waiting",
   leased: "Leased",
   delayed: "Delayed",
+  dead: "Dead letters",
 };
 /** @type {Record<string, Api.RecordState[]>} */
 const STATES = {
   waiting: ["RECORD_STATE_WAITING"],
   leased: ["RECORD_STATE_LEASED"],
   delayed: ["RECORD_STATE_DELAYED"],
+  dead: ["RECORD_STATE_DEAD_LETTERING"],
 };
 const CALLS_MAX = 10;
 
@@ -91,6 +94,15 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
           : "The record had already left the queue.";
       },
     });
+  const mayChange = can("ADMIN", topic, name);
+  /** @param {Api.BrowsedRecord} record */
+  const letterActions = (record) => [
+    button("Redrive", () => redriveKept(topic, name, record), { kind: "small", allowed: mayChange }),
+    button("Discard", () => redriveKept(topic, name, record, true), {
+      kind: "small destructive",
+      allowed: mayChange,
+    }),
+  ];
   /** @param {Uint8Array | null | undefined} bytes */
   const content = (bytes) =>
     bytes === undefined
@@ -124,7 +136,9 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
                 ),
             },
             numeric("Failures", (it) => it.failed_attempts),
-            { label: "Due", cell: (it) => (it.due_at_ms ? when(it.due_at_ms) : NONE) },
+            state === "dead"
+              ? { label: "Reason", cell: (it) => it.dead_letter_reason || NONE }
+              : { label: "Due", cell: (it) => (it.due_at_ms ? when(it.due_at_ms) : NONE) },
             { label: "Key", cell: (it) => content(it.shown?.key) },
             {
               label: "Value",
@@ -136,10 +150,12 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
               kind: "actions",
               cell: (it) => [
                 html`<a class="button small" href=${traceHref(topic, it)}>Trace</a>`,
-                button("Cancel", () => cancel(it), {
-                  kind: "small destructive",
-                  allowed: can("ADMIN", topic, name),
-                }),
+                it.state === "RECORD_STATE_DEAD_LETTERING"
+                  ? letterActions(it)
+                  : button("Cancel", () => cancel(it), {
+                      kind: "small destructive",
+                      allowed: mayChange,
+                    }),
               ],
             },
           ],

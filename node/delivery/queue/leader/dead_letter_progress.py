@@ -14,14 +14,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 
+from cluster import features
 from node.base.background.timing import wait_at_most
 from node.base.rpc.call import Deadline
 from node.delivery.queue.leader.context import LeaderPart, QueueContext
 from node.partition.offset_bits import first_bit, range_bits, ranges_of
 from node.partition.queues.update import LetterCopies, LetterRoute, QueueUpdate
 from node.store.metadata.topics.subscription_settings import QueueSettings
+
+RESUMED_ROWS_MAX = 1_000  # in one update
 
 
 class DeadLetterProgress(LeaderPart):
@@ -37,7 +40,9 @@ class DeadLetterProgress(LeaderPart):
         # Ranges below that number: dead letters that were dropped, and those that have yet to move.
         self._discarded: tuple[int, ...] = ()
         self._waiting: tuple[int, ...] = ()
-        # These three are as in QueueUpdate, and are cleared when an update with them has ended.
+        # These five are as in QueueUpdate, and are cleared when an update with them has ended.
+        self._kept: tuple[int, ...] = ()
+        self._resumed: tuple[int, ...] = ()
         self._series_from = 0
         self._copies: tuple[LetterCopies, ...] = ()
         self._copies_from = 0
@@ -47,17 +52,63 @@ class DeadLetterProgress(LeaderPart):
         self.waiters: list[asyncio.Future[None]] = []
         self._has_ended = False
         self._route = self._queue.dead_letters.route
+        # Kept rows with lower ids have yet to be offered to the target of these settings.
+        self._target: QueueSettings | None = None
+        self._resumable_below = 0
 
     def may_be_in_transit(self, below_offset: int) -> bool:
         """Returns whether records below the offset may be on their way to another queue, or any
         dead letter waits for its destination. No automatic deletion takes place meanwhile."""
-        if self.waiting_below:
+        if self.waiting_below or self.can_resume:
             return True
+        if self._queue.kept_letters.resumed_records and self._queue.dead_letters:
+            return True  # Resumed letters are settled.
         if self._queue.settled.floor >= below_offset:
             return False  # All of them are settled.
         scheduler = self._scheduler
         is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
         return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
+
+    @property
+    def keeps_letters(self) -> bool:
+        """Whether the dead letters that have nowhere to go stay in the queue."""
+        is_supported = self._queue.context.machine_version >= features.KEPT_LETTERS
+        return is_supported and not self._settings().drops_dead_letters
+
+    @property
+    def keeps_by_default(self) -> bool:
+        """Whether they stay without counting toward the queue's limits."""
+        return self.keeps_letters and not self._settings().is_at_least_once
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the queue has kept letters that its present target may accept."""
+        if not self._queue.kept_letters:
+            return False
+        self._follow_target()
+        oldest_id = next(iter(self._queue.kept_letters))
+        return self._settings().keeps_dead_letters and oldest_id < self._resumable_below
+
+    def _follow_target(self) -> None:
+        if (settings := self._settings()) != self._target:
+            self._target = settings
+            self._resumable_below = self._queue.next_id
+
+    async def record_kept(self, first_number: int, bits: int, *, are_refused: bool = False) -> None:
+        """Waits until the queue keeps these letters. Bits are as in `record_moved`. Those that the
+        target has refused are not resumed until the queue's settings or its leader change."""
+        self._follow_target()
+        self._kept = _column(first_number, bits)
+        await self._until_recorded()
+        if not are_refused:
+            self._resumable_below = self._queue.next_id
+            if self.can_resume:
+                self._wake()
+
+    async def record_resumed(self, row_ids: Sequence[int]) -> None:
+        """Waits until these rows of kept letters are in transit again."""
+        self._resumed = tuple(row_ids)
+        await self._until_recorded()
 
     async def record_moved(self, first_number: int, ended: int, dropped: int) -> None:
         """Waits until the log records that the `ended` dead letters have left, of which the
@@ -117,18 +168,14 @@ class DeadLetterProgress(LeaderPart):
 
     @property
     def waiting_below(self) -> int:
-        """The number below which dead letters wait for a destination, or 0 if none does. It leaves
-        out those that are about to pass the waiting ones."""
-        letters = self._queue.dead_letters
-        if not (letters and letters.wait_reason):
-            return 0
-        can_pass = letters.attempted > letters.first_number
-        return letters.attempted if can_pass else letters.next_number
+        return self._queue.dead_letters.waiting_below
 
     def note_wait(self, reason: str) -> None:
         """Publishes why the dead letters wait, or an empty reason if they move."""
         if not self._has_ended:
-            self._queue.dead_letters.wait_reason = reason
+            letters = self._queue.dead_letters
+            letters.wait_reason = reason
+            letters.count_as_kept = bool(reason) and self.keeps_by_default
 
     def route_of(self, number: int) -> LetterRoute | None:
         """Returns a dead letter's exchange. If the queue has lost its target since, as after a
@@ -168,12 +215,19 @@ class DeadLetterProgress(LeaderPart):
         update.letter_series_from = self._series_from
         update.letter_copies = self._copies
         update.letter_copies_from = self._copies_from
+        update.kept_letters = self._kept
+        update.resumed_letters = self._resumed
+        if queue.kept_letters and not queue.dead_letters and self.can_resume:  # No mover runs.
+            update.resumed_letters = tuple(islice(queue.kept_letters, RESUMED_ROWS_MAX))
         self._is_proposed = True
         if settings.rules is not None or self._route is not None:
             self._update_route(settings)
         if self._route != queue.dead_letters.route:
             may_have_letters = (
-                queue.dead_letters or queue.leased_records or update.dropped or update.evicted
+                queue.dead_letter_records
+                or queue.leased_records
+                or update.dropped
+                or update.evicted
             )
             if may_have_letters:
                 update.letter_route = self._route
@@ -181,6 +235,8 @@ class DeadLetterProgress(LeaderPart):
     def update_ended(self) -> None:
         if self._arrival is not None:  # New letters may have joined an existing row.
             self.note_arrival()
+        if self._queue.kept_letters and not self._queue.dead_letters and self.can_resume:
+            self._wake()
         if not (self.waiters and self._is_proposed):
             return
         unrecorded = self._queue.dead_letters.below(self._moved_below, self._waiting)
@@ -188,6 +244,8 @@ class DeadLetterProgress(LeaderPart):
             self._moved_below = 0
             self._discarded = ()
             self._waiting = ()
+            self._kept = ()
+            self._resumed = ()
             self._series_from = 0
             self._copies = ()
             self._copies_from = 0

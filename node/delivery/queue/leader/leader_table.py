@@ -184,7 +184,7 @@ class LeaderTable:
             return 0
         if not all(one.is_unused for one in self.busy.values()):
             return 0
-        if any(one.queue.dead_letters for one in leaders):
+        if any(one.queue.dead_letters or one.dead_letters.can_resume for one in leaders):
             return 0
         times = [one.lifetime.time_to_work_ms() for one in self.with_rules.values()]
         due = (one.next_due_ms(now) for one in leaders)

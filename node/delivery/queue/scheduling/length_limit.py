@@ -254,7 +254,7 @@ class LengthLimit:
         # Records for which a consumer has credit never become ready.
         waiting -= consumers.proposed_records + consumers.credit
         if self._queue.dead_letters and rules.is_at_least_once:
-            waiting = max(0, waiting) + self._queue.dead_letter_records
+            waiting = max(0, waiting) + self._queue.dead_letters.records
         return waiting
 
     def _new_indexes(self, append: Append) -> Iterator[int]:

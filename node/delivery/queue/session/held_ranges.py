@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from node.base.work.steps import Steps
 from node.delivery.queue.leader.settle_calls import add_extension, add_release
+from node.partition.queues.update import SHARE_REJECTED
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 
-_REJECTED = "the consumer rejected the record"
 _RANGES_PER_STEP = 1_000
 # These read `first` and `last` of a HeldRange.
 _FIRST = itemgetter(0)
@@ -158,7 +158,7 @@ def settle_request(subscription_id: str, lease_ms: int, taken: Taken) -> Steps[o
         if disposal in (Disposal.RELEASE, Disposal.UNSENT):
             add_release(request, lease_id, first, count, is_undelivered=disposal is Disposal.UNSENT)
         elif disposal is Disposal.REJECT:
-            request.given_up.add(lease_id=lease_id, first=first, count=count, reason=_REJECTED)
+            request.given_up.add(lease_id=lease_id, first=first, count=count, reason=SHARE_REJECTED)
         elif disposal is Disposal.RENEW:
             add_extension(request, lease_id, lease_ms, [(first, count)])
         else:

@@ -18,7 +18,17 @@ from node.base.work.steps import Steps, completed
 from node.delivery.queue.leader.settle_calls import EXTENDED_WIDTH, RETURNED_WIDTH, add_extension
 from node.delivery.queue.receipts import without_receipts
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
-from node.partition.queues.update import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from node.partition.queues.update import (
+    DISCARDED_UNDELIVERABLE,
+    DISCARDING_REASONS,
+    EXPIRE_NOW,
+    FINAL_REASONS,
+    KEEP_PREFIX,
+    REJECTED,
+    GiveUp,
+    QueueAcks,
+    SettlementOutcome,
+)
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.policies.queues import settings_with_policies
 from node.store.metadata.topics.model import Subscription, SubscriptionKind, Topic
@@ -33,6 +43,7 @@ RETRY_DELAY_MS_MAX = 31_536_000_000
 DEAD_LETTER_HEADERS_MAX = 100
 _DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
 
+ADAPTER_REJECTED = "%rejected"  # stands for REJECTED in the transactions of other protocols
 _COLUMNS = ("settled", "returned", "given_up", "extended")
 _WHOLE_LEASE = (0, 0)  # a first offset and a count
 _RESULTS_PER_STEP = 2_000
@@ -241,7 +252,7 @@ def _add_to_round(
             case "ack":
                 request.settled.extend((lease_id, first, count))
             case "dead_letter":
-                reason = settlement.dead_letter.reason
+                reason = _stored_reason(settlement.dead_letter)
                 request.given_up.add(
                     lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
                 )
@@ -257,6 +268,17 @@ def _add_to_round(
                 if settlement.release.undelivered:
                     request.undelivered.append(entry)
                 request.returned.extend((lease_id, first, count, *arguments))
+
+
+def _stored_reason(dead_letter: pb.DeadLetter) -> str:
+    """Some reasons tell the queue to discard the record. A consumer's text must not do that."""
+    reason = dead_letter.reason
+    if dead_letter.discard:
+        return DISCARDED_UNDELIVERABLE
+    if reason == ADAPTER_REJECTED:
+        return REJECTED
+    is_reserved = reason in DISCARDING_REASONS or reason in FINAL_REASONS
+    return KEEP_PREFIX + reason if is_reserved else reason
 
 
 def _checked_ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:

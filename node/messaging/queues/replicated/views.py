@@ -144,15 +144,14 @@ class QueueViews:
         self, local: LocalReplica, request: CountQueueRequest
     ) -> pb.QueueInfo:
         """Counts a queue that is about to be deleted. Delayed and held-back messages are ready,
-        and so are dead letters that still wait."""
+        and so are dead letters that still wait, unless the queue only keeps them."""
         leader = await self._leader(local, request.subscription_id)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
         machine = local.store.machine
         backlog = leader.queue.backlog_records(machine.stable_offset)
-        info.ready_messages = (
-            backlog + held_back_records(machine) + leader.queue.dead_letter_records
-        )
+        letters = leader.queue.dead_letter_records - leader.queue.kept_records
+        info.ready_messages = backlog + held_back_records(machine) + letters
         return info
 
     async def _purge(

@@ -17,7 +17,13 @@ from node.messaging.queues.transient.settings import QueueSettings
 from node.messaging.queues.transient.storage import MessageStorage
 from node.messaging.queues.transient.wakeup import DROPS_PER_TURN, Wakeup
 from node.partition.accounts.account import Cause
-from node.partition.queues.update import DEFAULT_TARGET_PREFIX, LetterRoute
+from node.partition.queues.update import (
+    DEFAULT_TARGET_PREFIX,
+    KEEP_PREFIX,
+    REJECTED,
+    LetterRoute,
+    shown_reason,
+)
 from quorumq.v1 import queues_pb2 as pb
 
 # A queue neither delivers nor drops ready messages while this many of its dead letters wait.
@@ -90,7 +96,7 @@ class DeadLetterOutbox:
             self._ledger.count_removed(_CAUSES[reason], 1)
             self._storage.free(message)
             return
-        explanation = text.removeprefix(DEFAULT_TARGET_PREFIX)
+        explanation = "" if text == KEEP_PREFIX + REJECTED else shown_reason(text)
         self._waiting.append(_DeadLetter(message, reason, headers, route, explanation))
         self.is_full = len(self._waiting) >= DEAD_LETTERS_MAX
         if len(self._waiting) == 1:

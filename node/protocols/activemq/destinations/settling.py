@@ -13,6 +13,8 @@ from functools import partial
 
 from node.api.queues.consuming import (
     DEFAULT_TARGET_PREFIX,
+    KEEP_PREFIX,
+    REJECTED,
     Disposition,
     SettlingSource,
 )
@@ -136,7 +138,9 @@ def rejections(taken: Tagged[Delivered], cause: str) -> list[Settlement[Delivere
     """Builds rejections. For a queue without a dead-letter target, they request ActiveMQ.DLQ."""
     by_reason: dict[str, Tagged[Delivered]] = {}
     for tag, delivered in taken:
-        reason = cause if delivered.feed.keeps_rejected() else DEFAULT_TARGET_PREFIX + cause
+        reason = cause or KEEP_PREFIX + REJECTED  # These protocols have no request to discard.
+        if not delivered.feed.keeps_rejected():
+            reason = DEFAULT_TARGET_PREFIX + cause
         by_reason.setdefault(reason, []).append((tag, delivered))
     return [
         Settlement(group, Disposition.REJECT, _truncated(reason))

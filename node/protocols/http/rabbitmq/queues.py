@@ -120,7 +120,9 @@ async def purge_queue(call: ManagementCall) -> JsonReply:
 def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
     ready = sum(info.ready_messages for info in infos)
     held = sum(info.unacknowledged_messages for info in infos)
-    dead_letters = sum(info.account.waiting_dead_letters for info in infos)
+    dead_letters = sum(
+        info.account.waiting_dead_letters - info.account.kept_dead_letters for info in infos
+    )
     return dict(zip(TOTALS, (ready + held + dead_letters, ready, held), strict=True))
 
 

@@ -25,6 +25,7 @@ from node.store.metadata.topics.model import SUBSCRIPTIONS_MAX
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import (
     DEAD_LETTER_STRATEGY_AT_LEAST_ONCE,
+    DEAD_LETTER_STRATEGY_AT_MOST_ONCE,
     QUEUE_OVERFLOW_REJECT_PUBLISH,
     QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
     QueueConfig,
@@ -113,8 +114,8 @@ class QueueRules:
 
     @property
     def is_at_least_once(self) -> bool:
-        """Whether dead letters wait for a route and for room. As in RabbitMQ, the queue must reject
-        publishers, since one that dead-letters its excess would then grow without bound."""
+        """Whether waiting dead letters count toward the length limit. As in RabbitMQ, the queue
+        must reject publishers, since dead-lettering its excess would then make no room."""
         return (
             self.dead_letter_strategy == DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
             and self.overflow == QUEUE_OVERFLOW_REJECT_PUBLISH
@@ -225,6 +226,12 @@ class QueueSettings:
     @property
     def is_at_least_once(self) -> bool:
         return self.rules is not None and self.rules.is_at_least_once
+
+    @property
+    def drops_dead_letters(self) -> bool:
+        """Whether the queue was told to drop the dead letters that have nowhere to go."""
+        strategy = 0 if self.rules is None else self.rules.dead_letter_strategy
+        return strategy == DEAD_LETTER_STRATEGY_AT_MOST_ONCE
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """Returns the retry delay without jitter, which doubles with each earlier failure."""

@@ -34,7 +34,7 @@ class QueueSettings:
     dead_letters_refused: bool = False
     dead_letter_exchange: str | None = None
     dead_letter_key: str | None = None
-    is_at_least_once: bool = False
+    drops_dead_letters: bool = False
     retention_ms: float = inf
 
     def groups(self, message):
@@ -148,7 +148,6 @@ def _queue_settings(config, settings):
     limits_bytes = given.get("length_bytes_max", inf) < _BYTES_MAX
     only_refuses = settings.overflow == queues.QUEUE_OVERFLOW_REJECT_PUBLISH
     dead_letters_refused = settings.overflow == queues.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
-    has_strategy = settings.dead_letter_strategy == queues.DEAD_LETTER_STRATEGY_AT_LEAST_ONCE
     return QueueSettings(
         is_filtered=bool(config.selector),
         is_single_active=config.single_active_consumer,
@@ -160,5 +159,6 @@ def _queue_settings(config, settings):
         dead_letters_refused=dead_letters_refused,
         dead_letter_exchange=given.get("dead_letter_exchange"),
         dead_letter_key=given.get("dead_letter_routing_key"),
-        is_at_least_once=has_strategy and only_refuses and "dead_letter_exchange" in given,
+        drops_dead_letters=settings.dead_letter_strategy
+        == queues.DEAD_LETTER_STRATEGY_AT_MOST_ONCE,
     )

@@ -149,7 +149,10 @@ class Fates:
         for configuration in self._history.configurations_in(stay):
             if queue not in configuration.queues:
                 continue
-            must_arrive = configuration.queues[queue].is_at_least_once
+            settings = configuration.queues[queue]
+            must_arrive = not settings.drops_dead_letters
+            if settings.dead_letter_exchange is None and self._may_discard(message, queue, stay):
+                return True
             for route in self._dead_letter_routes(configuration, message, queue):
                 lacking = list(filter(lacks, route))
                 if must_arrive and route and not lacking:
@@ -157,6 +160,11 @@ class Fates:
                 if not must_arrive and all(self._may_refuse(one, stay) for one in lacking):
                     return True
         return False
+
+    def _may_discard(self, message, queue, stay):
+        """Returns whether somebody has chosen to remove it, given that the queue has no target."""
+        has_met_limit = {"expired", "evicted"} & self._causes(message, queue, stay)
+        return has_met_limit or queue in message.discarded_in | message.poisoned_in
 
     def _dead_letter_routes(self, configuration, message, queue):
         settings = configuration.queues[queue]
@@ -173,7 +181,7 @@ class Fates:
     def _may_wait(self, message, queue):
         configuration = self._history.configuration
         life = self._paths[message].life
-        if not configuration.queues[queue].is_at_least_once:
+        if all(one.drops_dead_letters for one in self._history.settings_in(queue, life)):
             return False
         # It may still owe a copy to a queue of an earlier route.
         targets = {target for source, target in self._paths[message].links if source == queue}

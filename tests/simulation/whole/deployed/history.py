@@ -34,6 +34,7 @@ class Message:
     acknowledged_in: set = field(default_factory=set)
     purged_in: set = field(default_factory=set)
     rejected_in: set = field(default_factory=set)
+    discarded_in: set = field(default_factory=set)  # These rejections ask to discard it.
     poisoned_in: set = field(default_factory=set)  # ActiveMQ's rules apply to these rejections.
 
     def __repr__(self):

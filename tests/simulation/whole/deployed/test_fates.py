@@ -12,7 +12,7 @@ from tests.simulation.whole.deployed.history import History, Message, Span, Surv
 PLAIN = QueueSettings()
 FULL = QueueSettings(capacity=0, refuses=True)
 FORWARDING = QueueSettings(dead_letter_exchange="", dead_letter_key="dead")
-AT_LEAST_ONCE = replace(FORWARDING, is_at_least_once=True)
+DROPPING = replace(FORWARDING, drops_dead_letters=True)
 
 
 def rejected(**queues):
@@ -44,6 +44,13 @@ def test_a_dead_letter_arrives_once(copies, rules):
     assert Fates(history).dead_letter_bounds("work") == ((1, 1) if copies else (0, 0))
 
 
+def test_a_queue_without_a_target_discards_only_on_request():
+    history = rejected(work=PLAIN)
+    assert broken_rules(history) == ["lost dead letter"]
+    history.messages["m"].discarded_in.add("work")
+    assert broken_rules(history) == []
+
+
 def test_a_message_needs_a_cause_to_move():
     history = rejected(work=FORWARDING, dead=PLAIN)
     history.messages["m"].rejected_in.clear()
@@ -53,8 +60,8 @@ def test_a_message_needs_a_cause_to_move():
 
 @pytest.mark.parametrize("target", [{}, {"dead": FULL}])
 def test_the_strategy_decides_between_dropping_and_waiting(target):
-    dropping = rejected(work=FORWARDING, **target)
-    waiting = rejected(work=AT_LEAST_ONCE, **target)
+    dropping = rejected(work=DROPPING, **target)
+    waiting = rejected(work=FORWARDING, **target)
     assert (broken_rules(dropping), broken_rules(waiting)) == ([], ["lost dead letter"])
     for history in (dropping, waiting):
         survey(history, "work", at=2, copies=1, state=RECORD_STATE_DEAD_LETTERING)
@@ -64,6 +71,7 @@ def test_the_strategy_decides_between_dropping_and_waiting(target):
 @pytest.mark.parametrize(("copies", "rules"), [(0, ["lost dead letter"]), (1, [])])
 def test_a_change_explains_only_what_was_still_there(copies, rules):
     history = rejected(work=FORWARDING, dead=PLAIN)
+    history.messages["m"].discarded_in.add("work")
     survey(history, "work", at=2, copies=copies)
     history.reconfigure(Span(3, 3), Configuration({"work": PLAIN}))
     survey(history, "work", at=4, copies=0)

@@ -145,6 +145,8 @@ class Traffic:
             message.rejected_in.add(consumer.queue)
             if consumer.step.protocol in ACTIVEMQ:
                 message.poisoned_in.add(consumer.queue)
+            elif consumer.step.protocol.startswith("amqp"):
+                message.discarded_in.add(consumer.queue)
         async with self._attempt(consumer.step):
             await consumer.settle(handle, outcome)
             self._facts[f"deployment: outcome {outcome}"] += 1

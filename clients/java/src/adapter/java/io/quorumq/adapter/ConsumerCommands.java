@@ -97,6 +97,7 @@ final class ConsumerCommands {
           record.retry(reason);
         }
       }
+      case "discard" -> record.discard();
       case "dead_letter" ->
           record.deadLetter(
               reason,

@@ -112,7 +112,7 @@ public final class LeasedRecord extends StoredRecord {
   }
 
   /**
-   * Moves the record to the dead-letter topic, with up to 100 more headers of 32,000 bytes in all.
+   * Makes the record a dead letter, with up to 100 more headers of 32,000 bytes in all.
    *
    * @throws FeatureNotEnabledException in a stream subscription
    */
@@ -122,11 +122,23 @@ public final class LeasedRecord extends StoredRecord {
     Arguments.require(
         headers.length <= 100 && letter.build().getSerializedSize() <= 32_000,
         "a dead letter gets at most 100 headers of 32000 bytes together");
+    giveUp(letter.setReason(cut(reason)));
+  }
+
+  /**
+   * Removes the record from its queue for good, without making it a dead letter.
+   *
+   * @throws FeatureNotEnabledException in a stream subscription
+   */
+  public void discard() {
+    giveUp(DeadLetter.newBuilder().setDiscard(true));
+  }
+
+  private void giveUp(DeadLetter.Builder letter) {
     if (leaseId == 0) {
       throw Errors.rejected("FEATURE_NOT_ENABLED", "a stream subscription has no dead letters");
     }
-    ledger.settle(
-        this, Settlement.newBuilder().setDeadLetter(letter.setReason(cut(reason))).build());
+    ledger.settle(this, Settlement.newBuilder().setDeadLetter(letter).build());
   }
 
   /**

@@ -1,0 +1,93 @@
+"""Finds the dead letters that stay in their queue, for those who list, redrive or purge them.
+
+These are the queue's kept letters, and the letters in transit that wait for their destination.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge, nsmallest
+from itertools import islice
+from operator import itemgetter
+from typing import NamedTuple
+
+from node.base.records.batches import records_of
+from node.base.rpc.errors import RequestRefused
+from node.delivery.dead_letters.letters import Letter
+from node.partition.offset_bits import first_bit, inclusive_ranges
+from node.partition.queues.rows import DeadLetters, numbered
+from node.partition.queues.update import shown_reason
+from node.store.metadata.catalog import TopicCatalog
+from node.store.metadata.read_only import id_in
+from node.store.replica.fetching import Fetcher
+from node.store.replica.local import LocalReplica
+from quorumq.v1.records_pb2 import Record
+
+
+class StayingRow(NamedTuple):
+    """Holds a row, and the bits of those of its letters that are not about to leave."""
+
+    row: DeadLetters
+    bits: int
+
+
+class KeptLetters:
+    """Lists the letters that stay in one queue of a partition that this node leads."""
+
+    def __init__(self, catalog: TopicCatalog, local: LocalReplica, subscription: str) -> None:
+        """Raises RequestRefused if the topic has no such queue."""
+        topic = catalog.topic(local.topic)
+        row = catalog.subscription_by_name(local.topic, subscription)
+        machine = local.store.machine
+        queue = None if row is None else machine.queues.get(id_in(machine, row))
+        if topic is None or queue is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {subscription}")
+        self.queue = queue
+        self._names = topic.name, local.partition, subscription
+
+    def rows(self) -> list[StayingRow]:
+        waiting = self.queue.dead_letters
+        end = waiting.waiting_below
+        rows = [StayingRow(row, numbered(row, (0, end))) for row in waiting.values()] if end else []
+        rows += (StayingRow(row, row.bits) for row in self.queue.kept_letters.values())
+        return [one for one in rows if one.bits]
+
+    def first(self, count: int, position: int) -> list[tuple[int, DeadLetters]]:
+        """Returns the offsets and rows of the first letters from an offset on."""
+        starts = []
+        for row, bits in self.rows():
+            skipped = max(0, position - row.base_offset)
+            if rest := bits >> skipped:
+                lowest = first_bit(rest)
+                starts.append((row.base_offset + skipped + lowest, rest >> lowest, row))
+        nearest = nsmallest(count, starts, key=itemgetter(0))
+        return list(islice(merge(*(_offsets(*one) for one in nearest), key=itemgetter(0)), count))
+
+    def letter_of(self, row: DeadLetters) -> Letter:
+        return Letter(shown_reason(row.reason), *self._names, row.given_up_at_ms)
+
+
+class RecordReader:
+    """Reads single records, and each batch only once if their offsets ascend."""
+
+    def __init__(self, local: LocalReplica) -> None:
+        self._local = local
+        self._fetcher = Fetcher()
+        self._base_offset = 0
+        self._bodies: list[bytes] = []  # of the batch that was read last
+
+    async def record_at(self, offset: int) -> Record | None:
+        """Returns None if the record was deleted. Raises CorruptRow, CorruptEntry or NotCached."""
+        if not 0 <= offset - self._base_offset < len(self._bodies):
+            batches = await self._fetcher.read(self._local.store.read, offset, bytes_max=0)
+            if not batches or batches[0].row.base_offset > offset:
+                return None
+            self._base_offset = batches[0].row.base_offset
+            self._bodies = list(records_of(batches[0].batch))
+        return Record.FromString(self._bodies[offset - self._base_offset])
+
+
+def _offsets(base_offset: int, bits: int, row: DeadLetters) -> Iterator[tuple[int, DeadLetters]]:
+    for first, last in inclusive_ranges(base_offset, bits):
+        for offset in range(first, last + 1):
+            yield offset, row

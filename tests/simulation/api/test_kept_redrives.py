@@ -1,0 +1,103 @@
+"""Tests summaries, redrives and purges of the dead letters that stay in their queue."""
+
+import asyncio
+
+import pytest
+
+from node.delivery.dead_letters import redriver
+from quorumq import methods
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.records_pb2 import Record
+from tests.simulation.admin_harness import ask
+from tests.simulation.api.adapters import ANYONE, with_api
+from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.letters import create, into, outcomes, restart
+from tests.simulation.consume.redrive_harness import ended
+
+pytestmark = pytest.mark.longer
+
+TARGETS = pytest.mark.parametrize("target", [{}, into("missing")])
+
+
+async def keeping(queue, count=6):
+    """Gives up the even values for one reason, and the odd ones for another."""
+    await queue.publish(*(Record(key=value, value=value) for value in numbers(count)))
+    delivered = await queue.get(count, wait_ms=1_000)
+    await queue.settle(delivered[::2], dead_letter={"reason": "even"})
+    await queue.settle(delivered[1::2], dead_letter={"reason": "odd"})
+    await asyncio.sleep(1)
+    return queue
+
+
+async def begin(queue, **wanted):
+    if "selection" not in wanted:
+        wanted["dead_letter_topic"] = queue.name
+    request = admin.RedriveRequest(kept_by=queue.subscription, **wanted)
+    return (await ask(queue.cluster, queue.via, methods.REDRIVE, request)).operation
+
+
+async def redriven(queue, **wanted):
+    operation = await ended(queue.cluster, await begin(queue, **wanted))
+    assert operation.state == admin.OPERATION_STATE_SUCCEEDED, operation
+    return operation.steps_done
+
+
+async def reasons(queue):
+    request = admin.SummarizeDeadLettersRequest(
+        dead_letter_topic=queue.name, kept_by=queue.subscription
+    )
+    summary = await queue.api.admin.summarize_dead_letters(request, ANYONE)
+    return {group.reason: group.record_count for group in summary.groups}
+
+
+@TARGETS
+@with_api(nodes=1)
+async def test_a_redrive_returns_the_selected_letters_once(cluster, *, target):
+    queue = await keeping(await declared(cluster, **target))
+    assert await reasons(queue) == {"even": 3, "odd": 3}
+    assert await redriven(queue, dry_run=True) == 6
+    assert await redriven(queue, reason_contains="odd", max_records=2) == 2
+    assert await queue.values() == [b"1", b"3"]
+    selection = {"dead_letter_topic": "q", "records": [{"offset": 1}, {"offset": 4}]}
+    assert await redriven(queue, selection=selection) == 1
+    assert await redriven(queue, key=b"0", discard=True) == 1
+    await restart(cluster)
+    assert await reasons(queue) == {"even": 1, "odd": 1}
+    assert await redriven(queue) == 2
+    assert await queue.values() == [b"4", b"2", b"5"]
+    assert await outcomes(queue) == dict(dropped=6)
+    assert await redriven(queue) == 0
+
+
+@pytest.mark.parametrize("discard", [False, True])
+@with_api(nodes=1)
+async def test_other_subscriptions_keep_their_records(cluster, *, discard):
+    await create(cluster, "q", "other")
+    queue = await keeping(await declared(cluster))
+    assert await redriven(queue, discard=discard) == 6
+    assert await queue.values() == ([] if discard else numbers(6))
+    assert await Declared(cluster, "q", "other").values() == numbers(6)
+
+
+@with_api(nodes=1)
+async def test_letters_can_move_to_another_queue(cluster):
+    queue = await keeping(await declared(cluster))
+    slow = await declared(cluster, "slow")
+    assert await redriven(queue, destination_topic="slow", destination_subscription="queue") == 6
+    assert await slow.values() == numbers(6)
+    assert await queue.values() == []
+
+
+@pytest.mark.parametrize("seed", range(4))
+@with_api(nodes=3)
+async def test_a_redrive_survives_the_death_of_its_leader(cluster, *, seed, monkeypatch):
+    monkeypatch.setattr(redriver, "_STEP_RECORDS", 2)
+    queue = await keeping(await declared(cluster), 40)
+    leader = queue.avoid_leader()
+    operation = await begin(queue)
+    await queue.settle(await queue.get(wait_ms=5_000), release={})
+    await asyncio.sleep(seed * 0.001)
+    await leader.stop()
+    assert (await ended(cluster, operation)).steps_done == 40
+    assert await queue.values() == numbers(40)
+    assert await reasons(queue) == {}
