@@ -17,7 +17,7 @@ def exposed_address():
 
 
 async def test_an_open_node_without_a_memory_limit_fails_only_this_check():
-    settings = {"amqp_listen": exposed_address(), "memory_limit": "0"}
+    settings = {"amqp_listen": exposed_address(), "auth_mode": "disabled", "memory_limit": "0"}
     async with LocalCluster(1, settings=settings) as cluster:
         assert (await quorumq(cluster, "cluster", "health", "--strict")).code == 0
         result = await quorumq(cluster, "cluster", "health", "--production")
