@@ -118,5 +118,6 @@ SNS: Final = 28  # A binding can outlive its queue, and exchanges and bindings c
 KAFKA_BATCHES: Final = 28  # A Kafka batch is stored as it arrived.
 
 CONSENT: Final = 30  # A purge ends where its preview has, and a move can empty a single queue.
+TRANSACTION_INPUTS: Final = 30  # A coordinator knows where its transaction consumes records.
 UNSEEN_RECORDS: Final = 30  # A queue that counts every delivery can have suspects too.
 KEPT_LETTERS: Final = 30  # A queue keeps the dead letters that have nowhere to go.

@@ -203,7 +203,7 @@ type PublishResult struct {
 	RefusedCount int
 	// Refusals names up to 100 of those.
 	Refusals []*pb.QueueRefusal
-	// Err is an [*Error] if no queue has stored the message although it was routed, if a full queue rejects publishes,
+	// Err is an [*Error] if a replicated queue has refused the message, if no queue has stored it although it was routed,
 	// or if the outcome of a copy is unknown. Other queues may have stored their copies.
 	Err error
 }

@@ -228,8 +228,9 @@ class Transaction:
     ) -> None:
         """Buffers a message for an exchange, with the arguments of `Routing.publish`.
 
-        The exchange "" routes to the queue that `routing_key` names. A message that matches no
-        queue is discarded.
+        The exchange "" routes to the queue that `routing_key` names. The transaction fails if
+        that queue is missing, or if a direct exchange finds none. A fanout, topic or headers
+        exchange discards a message that matches no queue.
         """
         self._check_open()
         for name, text in (("exchange", exchange), ("namespace", namespace)):

@@ -75,7 +75,7 @@ export interface Publication {
   readonly refusedCount: number;
   /** Up to 100 of those. */
   readonly refusals: readonly QueueRefusal[];
-  /** Set if no queue has stored a routed record, a full queue rejects publishes, or a copy's outcome is unknown. */
+  /** Set if a replicated queue has refused the record, no queue has stored it, or a copy's outcome is unknown. */
   readonly error: QuorumqError | undefined;
 }
 

@@ -28,7 +28,6 @@ from node.base.work.steps import Steps
 from node.log.produce.disk_admission import DiskAdmission
 from node.log.produce.send_queues import no_room
 from node.messaging.routing.arguments import ARGUMENTS_READ_MAX as ARGUMENTS_READ_MAX
-from node.messaging.routing.refusals import RefusedByAll
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.sns import changes as sns_changes
@@ -325,7 +324,6 @@ class PublishReport:
     messages must stay alive, because it knows them by identity.
 
     A publisher of SNS learns which queue has failed its message even without a right on that queue.
-    As on AWS, it gets no error if its message was merely too large for all subscribed queues.
     """
 
     def __init__(self, context: RequestContext, *, is_sns: bool = False) -> None:
@@ -349,8 +347,7 @@ class PublishReport:
             route = message.route
             if failure is not None or id(message) in self._refusals:
                 result = yield from self._result(route, self._refusals.get(id(message), {}))
-                is_undelivered = route.has_subscribers and isinstance(failure, RefusedByAll)
-                if failure is not None and not (self._is_sns and is_undelivered):
+                if failure is not None:
                     result.error.CopyFrom(failure.error)
             elif route in stored_by_all:
                 result = stored_by_all[route]

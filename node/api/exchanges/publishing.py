@@ -31,7 +31,7 @@ from node.log.produce.disk_admission import ANSWER_LIFETIME_S, DiskAdmission
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.matching import TooManySteps
 from node.messaging.routing.publisher import PATIENCE_S, OrderedPublisher
-from node.messaging.routing.refusals import RefusedByAll, asks_for_nack
+from node.messaging.routing.refusals import RefusedByQueue, asks_for_nack
 from node.messaging.routing.router import (
     KEYS_MAX,
     STEPS_MAX,
@@ -55,7 +55,7 @@ __all__ = [
     "EXCHANGE_HEADER",
     "PATIENCE_S",
     "ExchangePublisher",
-    "RefusedByAll",
+    "RefusedByQueue",
     "Route",
     "RoutedMessage",
     "asks_for_nack",
@@ -228,8 +228,8 @@ class ExchangePublisher(OrderedPublisher):
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         """Passes one result for each message to `done`, in a later turn of the event loop.
 
-        None means that the message is unroutable, or that it is stored and every other copy was
-        refused by the settings of a bound queue. If all were, the result is a RefusedByAll.
+        None means that the message is unroutable, or that only exclusive queues lack their copy.
+        If the settings of a bound queue have failed it, the result is a RefusedByQueue.
         """
         failures: Failures = [None] * len(messages)
         if (refused := self._storage_refusal()) is not None:
@@ -294,12 +294,14 @@ class ExchangePublisher(OrderedPublisher):
         """Returns whether `store` is all or nothing, so that a commit needs no coordinator.
 
         That holds for a single copy, unless a full queue would turn it into a dead letter, or
-        could still refuse it when it is due.
+        could still refuse it when it is due. `store` would also not report a deleted queue.
         """
         if len(messages) != 1 or messages[0].route.extra_copies:
             return False
         route, data, _ = messages[0]
         catalog = self._core.catalog
+        if not all(map(catalog.topic_by_id, route.topic_ids)):
+            return False
         for target in route.transient_queues:
             # Only the node of an exclusive queue knows whether a policy's overflow applies to it.
             may_dead_letter = target.dead_letters_refused or policies_of(catalog).sets("overflow")

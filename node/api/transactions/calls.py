@@ -8,7 +8,7 @@ which is a name that the caller chooses.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -28,8 +28,9 @@ from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.exchanges.calls import RoutingApi
-from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RefusedByAll, RoutedMessage
+from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
+from node.api.transactions.missing_queues import require_queues
 from node.base.background.timing import QUICK_RETRY_S
 from node.base.records.ingest import BYTES_LIMIT, NUMBER_MAX, check_size, is_costly
 from node.base.rpc.call import Deadline
@@ -108,6 +109,7 @@ class TransactionApi:
                 await self._authorize(ticket, request)
                 for publish in request.publishes:
                     messages += await self._routing.route(publish, context)
+                require_queues(messages)
             with auditing_denial(self._admission, ticket):
                 steps = self._service.steps
                 deadline = Deadline.of(context)
@@ -126,19 +128,20 @@ class TransactionApi:
         acks: Sequence[AckRequest],
         context: RequestContext,
         session: str = "",
+        returned: Container[int] = (),
     ) -> None:
         """Stores messages that `publisher` has routed and settles records, all or nothing.
 
+        `returned` has the indexes of the unroutable messages that their publisher gets back.
         A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
+        if acks:
+            require_queues(one for index, one in enumerate(messages) if index not in returned)
         if not (acks or session) and publisher.is_atomic(messages):
             publisher.require_rights(messages)
             (refused,) = await publisher.store(messages)
-            # The settings of a bound, replicated queue do not abort a transaction.
-            if refused and (
-                messages[0].route.transient_queues or not isinstance(refused, RefusedByAll)
-            ):
+            if refused:
                 raise refused
             return
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
@@ -186,9 +189,7 @@ class TransactionApi:
         caller = session_caller(step.session, context)
         transact = self._service.steps.transact
         user = context.restricted_user
-        run = partial(
-            transact, caller, step, messages, deadline, drops_refused=True, planned=planned
-        )
+        run = partial(transact, caller, step, messages, deadline, planned=planned)
         attempt = partial(self._charged, user, step, messages, run) if user else run
         response = await commit_with_retries(attempt, deadline, QUICK_RETRY_S)
         # A session can be reused once its commit has reached all partitions.

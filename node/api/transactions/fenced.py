@@ -89,15 +89,18 @@ class FencedTransactionApi:
         *,
         must_exist: bool = False,
         may_begin: bool = True,
+        are_inputs: bool = False,
     ) -> TransactionRef:
         """Adds partitions to the open transaction, or to a new one if it `may_begin` one. With
-        `must_exist`, it only verifies that. The calls that write check the rights on topics."""
+        `must_exist`, it only verifies that. They `are_inputs` if it commits offsets in them. The
+        calls that write check the rights on topics."""
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             caller = await self._authorize(ticket, transactional_id)
             command = self._command(caller, producer)
             deadline = Deadline.of(context)
             command.join.only_verifies = must_exist
             command.join.never_begins = not may_begin
+            command.join.are_inputs = are_inputs and self._coordinators.records_inputs
             for name, partition in partitions:
                 topic = await self._router.topic(context.qualify(name), None, deadline)
                 topic = await self._router.with_partition(topic, partition, deadline)

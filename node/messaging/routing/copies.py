@@ -16,8 +16,8 @@ A queue may refuse its copy. The Submission then lists it in one of three places
 
 - `dead_letters`, if the refusal is permanent and the queue has a dead-letter queue for SNS. The
   copy goes there instead.
-- `dropped_copies`, if the publisher can do without this copy, for example because the queue has
-  been deleted. The message succeeds if another queue has stored it.
+- `dropped_copies`, if the queue has been deleted, or its settings refuse the copy. The message
+  fails if a replicated queue has refused it; see submission.py.
 - `failures` otherwise, for example after a timeout. The message fails.
 
 A message can have thousands of queues, and the node must serve other clients meanwhile. Step 2 is
@@ -168,7 +168,7 @@ class CopySender:
             submission.done(submission.failures)
 
     def _report_with_dropped_copies(self, submission: Submission) -> Steps[None]:
-        yield from submission.fail_messages_stored_nowhere()
+        yield from submission.fail_refused_messages()
         submission.done(submission.failures)
 
     # --- a second try for dead letters -----------------------------------------------------------

@@ -1,7 +1,7 @@
 """Decides which refusals of a routed message are its publisher's concern.
 
-Whoever may bind a queue also chooses its settings. A copy that those settings refuse must not fail
-a publisher that has only named an exchange.
+A message is confirmed only if each of its replicated queues has stored it. An exclusive queue
+belongs to one client, which must not be able to fail the messages of others.
 """
 
 from __future__ import annotations
@@ -23,8 +23,12 @@ _BY_SETTINGS = frozenset(
 _MOST_PERMISSIVE = BatchLimits(BYTES_LIMIT, BYTES_LIMIT)
 
 
-class RefusedByAll(RequestRefused):
-    """Reports a valid message that no queue has stored, because of the queues' own settings."""
+class RefusedByQueue(RequestRefused):
+    """Reports a valid message that the settings of a bound queue refuse. Others may have it."""
+
+
+class RefusedByExclusiveQueues(RefusedByQueue):
+    """Reports a valid message that has only exclusive queues, all of which refuse it."""
 
 
 def is_by_queue(refused: RequestRefused) -> bool:

@@ -5,9 +5,9 @@ queues refuses its copy:
 
 - If the queue is unavailable, the message fails, so that the publisher repeats it.
 - If the queue is full and has `reject-publish`, the message fails, as that setting asks.
-- If the queue's settings refuse the copy, for example for its size, the message succeeds, because
-  whoever binds a queue must not be able to fail other people's messages. Only a message that none
-  of its queues has stored fails, with a RefusedByAll.
+- If the queue's settings refuse the copy, for example for its size, the message fails with a
+  RefusedByQueue. Adapters report that without closing the publisher's channel.
+- If that queue is exclusive, the message fails only if none of its queues has stored it.
 
 An SNS subscription with a RedrivePolicy gets a second chance before these rules apply: its refused
 copy is sent to its dead-letter queue.
@@ -27,7 +27,13 @@ from node.base.work.budget import WorkBudget
 from node.base.work.steps import Steps
 from node.log.produce.publications import OnOutcomes, Outcome, PublishOptions
 from node.messaging.queues.transient.directory import TransientTarget
-from node.messaging.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue, is_valid
+from node.messaging.routing.refusals import (
+    RefusedByExclusiveQueues,
+    RefusedByQueue,
+    asks_for_nack,
+    is_by_queue,
+    is_valid,
+)
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.statistics import RoutingStatistics
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
@@ -58,8 +64,8 @@ RefusalListener = Callable[[RoutedMessage, str | None, RequestRefused], None]
 class CopySequence:
     """Keeps the submissions of one caller in order while they wait for the work budget.
 
-    The copies that a queue's settings refuse fail their messages, unless the caller
-    `ignores_subscribers`. With a `transaction`, the copies for transient queues are only prepared.
+    A copy that a queue's settings refuse fails its message. If the caller `ignores_subscribers`,
+    the rules above apply. With a `transaction`, the copies for transient queues are only prepared.
     """
 
     def __init__(
@@ -124,10 +130,12 @@ class Submission:
     _unanswered: int = 0  # requests to queues
     _on_last_answer: Callable[[Submission], None] | None = None
     # The rest is keyed by the index of a message.
-    # The storage ids of the queues that lack their copy, although the message has not failed.
+    # The storage ids of the queues that lack their copy, because of their settings or deletion.
     dropped_copies: dict[int, set[str]] = field(default_factory=dict)
     # The error that the message gets if all its copies are dropped.
     _drop_reasons: dict[int, RequestRefused] = field(default_factory=dict)
+    # The refusals by replicated queues, each of which fails its message.
+    _replicated_refusals: dict[int, RequestRefused] = field(default_factory=dict)
     # The refused copies that have yet to be sent to dead-letter queues.
     dead_letters: dict[int, list[_DeadLetter]] = field(default_factory=dict)
     # Once they have been sent, all further answers come from those queues.
@@ -244,20 +252,23 @@ class Submission:
         """The caller knows only the subscribed queues, so the refusal counts as theirs."""
         for queue, first_refusal in letters:
             if queue.redrive is not None and queue.redrive.storage_id == storage_id:
-                is_dropped = self._may_drop(index, queue.storage_id, refusal)
-                self._give_up(index, queue.storage_id, first_refusal if is_dropped else refusal)
+                is_final = self._may_drop(index, queue.storage_id, refusal)
+                is_first = is_final and first_refusal is not _QUEUE_DELETED
+                self._give_up(index, queue.storage_id, first_refusal if is_first else refusal)
 
     def _give_up(self, index: int, storage_id: str, refusal: RequestRefused) -> None:
-        """Either fails the message, or lets it go on without this copy."""
+        """Either fails the message, or leaves the decision to `fail_refused_messages`."""
         if refusal is not _QUEUE_DELETED:
             self._report(index, storage_id, refusal)
         if not self._may_drop(index, storage_id, refusal):
             self._fail(index, refusal)
             return
         self.dropped_copies.setdefault(index, set()).add(storage_id)
+        route = self.messages[index].route
         if refusal is not _QUEUE_DELETED:
             self._drop_reasons[index] = refusal
-        route = self.messages[index].route
+            if storage_id in route.subscribers or self._catalog.topic_by_id(storage_id):
+                self._replicated_refusals[index] = refusal
         if storage_id in route.subscribers:
             self._statistics.unroutable.for_subscriber(
                 route.exchange, route.subscribers[storage_id].name
@@ -283,17 +294,22 @@ class Submission:
         if self.failures[index] is None or failure.is_temporary:
             self.failures[index] = failure
 
-    def fail_messages_stored_nowhere(self) -> Steps[None]:
-        """Fails the messages whose copies were all dropped."""
-        for index, refusal in self._drop_reasons.items():
+    def fail_refused_messages(self) -> Steps[None]:
+        """Fails the messages that a replicated queue has refused, or that no queue has stored."""
+        for index, last_refusal in self._drop_reasons.items():
             route, data, _ = self.messages[index]
-            are_all_dropped = len(self.dropped_copies[index]) > route.extra_copies
-            if are_all_dropped and self.failures[index] is None:
-                is_own_fault = not is_valid(data + route.exchange_header)
-                self.failures[index] = (
-                    refusal if is_own_fault else RefusedByAll.from_error(refusal.error)
-                )
-                yield
+            if self.failures[index] is not None:
+                continue
+            if (refusal := self._replicated_refusals.get(index)) is not None:
+                failure = RefusedByQueue.from_error(refusal.error)
+            elif len(self.dropped_copies[index]) > route.extra_copies:
+                refusal = last_refusal
+                failure = RefusedByExclusiveQueues.from_error(refusal.error)
+            else:
+                continue
+            is_own_fault = not is_valid(data + route.exchange_header)
+            self.failures[index] = refusal if is_own_fault else failure
+            yield
 
 
 def _is_redrivable(refusal: RequestRefused) -> bool:

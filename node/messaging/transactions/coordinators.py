@@ -10,6 +10,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cluster import features
 from cluster.api import ControllerUnavailable, RandomSource
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -20,6 +21,7 @@ from node.store.metadata.partition_router import LeaderNotReady, PartitionRouter
 from node.store.metadata.topics.producer_ids import ProducerIds
 from node.store.replica.local import LocalReplica
 from node.v1 import transactions_pb2 as own
+from quorumq.v1.errors_pb2 import REASON_TOPIC_NOT_FOUND
 
 # The leader holds a command this long. The router then sends it again, until its deadline.
 _WAIT_S = 1.0
@@ -54,6 +56,11 @@ class Coordinators:
             edits_request=True,
         )
 
+    @property
+    def records_inputs(self) -> bool:
+        """Whether a command may say which participants have the transaction's inputs."""
+        return self.router.catalog.counters.machine_version >= features.TRANSACTION_INPUTS
+
     def command(self, caller: Caller) -> own.CoordinatorCommand:
         """Returns a command of a new attempt, for the caller to complete."""
         return own.CoordinatorCommand(
@@ -79,6 +86,8 @@ class Coordinators:
         """Applies a command, and repeats it while it has to wait or needs a producer id."""
         deadline = Deadline(_WAIT_S)
         while True:
+            if command.begin_step.commits or command.decide.commit:
+                await self._abort_if_output_is_deleted(local, command)
             reply = await self._apply(local, command)
             ending = self.driver.ending(local, command.key)
             if reply.verdict == rows.NEEDS_ID:
@@ -100,6 +109,22 @@ class Coordinators:
             if ending.done() and ending.result():
                 transaction.state = _FINAL_STATE_OF[transaction.state]
         return reply
+
+    async def _abort_if_output_is_deleted(
+        self, local: LocalReplica, commit: own.CoordinatorCommand
+    ) -> None:
+        """Keeps a commit from consuming inputs whose output has gone with its topic."""
+        transaction = local.store.machine.coordinator.row(commit.key).transaction
+        inputs = {*transaction.inputs, *commit.begin_step.inputs}
+        if transaction.state != rows.OPEN or transaction.running_attempt or not inputs:
+            return
+        outputs = (group_id for group_id in transaction.participants if group_id not in inputs)
+        if any(map(self.router.is_deleted, outputs)):
+            abort = self.command(Caller(commit.key))
+            abort.abort.number = transaction.number
+            abort.abort.cause = REASON_TOPIC_NOT_FOUND
+            abort.abort.message = "a topic or queue with its output was deleted before the commit"
+            await self._apply(local, abort)
 
     async def _apply(
         self, local: LocalReplica, command: own.CoordinatorCommand

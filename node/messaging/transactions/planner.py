@@ -9,8 +9,9 @@ A step can be large, so the loops here yield to the event loop between their ite
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from cluster.api import RandomSource
 from node.base.records.batches import RECORD_OVERHEAD_BYTES, batch_of
@@ -23,7 +24,6 @@ from node.delivery.queue.session.settlement_plan import acks_by_partition
 from node.log.read.positions import PositionService, commit_of
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.routing.copies import CopySender
-from node.messaging.routing.refusals import is_valid
 from node.messaging.routing.router import Route
 from node.messaging.routing.slices import COPY_OVERHEAD_BYTES
 from node.messaging.routing.submission import RoutedMessage, deleted_while_cut_off
@@ -63,10 +63,10 @@ class StepPlanner:
         messages: Sequence[RoutedMessage],
         deadline: Deadline,
         *,
-        drops_refused: bool,
+        drops_deleted: bool,
     ) -> StepWork:
         """Plans a step, whose `publishes` the caller has routed into `messages`. With
-        `drops_refused`, it is no error if all bound queues refuse a message by their settings."""
+        `drops_deleted`, it is no error if the queues of a message have been deleted since."""
         work = StepWork(self.random)
         for number, records in enumerate(step.records):
             if number:
@@ -77,9 +77,9 @@ class StepPlanner:
                 text = f"the batches of a step may have {_EXPANDED_BYTES_MAX} bytes decompressed"
                 raise RequestRefused("BATCH_TOO_LARGE", text)
         if messages:
-            refusals = await self._add_messages(work, messages)
+            refusals = await self._add_messages(work, messages, drops_deleted=drops_deleted)
             await self._redrive(work, messages, refusals)
-            self._check_refusals(messages, refusals, drops_refused=drops_refused)
+            self._check_refusals(messages, refusals)
         for number, acks in enumerate(step.acks):
             if number:
                 await asyncio.sleep(0)
@@ -140,16 +140,16 @@ class StepPlanner:
             commit = commit_of(subscription.subscription_id, position)
             work.of(self.router.group_id(topic, position.partition)).positions.append(commit)
 
-    async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
+    async def _add_messages(
+        self, work: StepWork, messages: Sequence[RoutedMessage], *, drops_deleted: bool
+    ) -> _Refusals:
         """Adds a copy of each message for every queue on its route, and returns the refusals."""
         copies: _Copies = {}
         size = 0
-        # A deleted queue normally just drops its copies. With a provisional route, which this node
-        # found in a catalog that may be outdated, the deletion must fail the step instead.
-        drops_if_deleted = True
+        required: dict[str, Route] = {}  # The deletion of these topics fails the step.
         for index, (route, data, has_dedup_id) in enumerate(messages):
-            if route.is_provisional:
-                drops_if_deleted = False
+            if route.is_provisional or not drops_deleted:
+                required |= dict.fromkeys(self._required_topics(route), route)
             if has_dedup_id:
                 raise bad_request("dedup_id", "cannot be used in a transaction")
             size += len(data) * len(route.destinations) + COPY_OVERHEAD_BYTES * route.extra_copies
@@ -165,7 +165,17 @@ class StepPlanner:
             else:
                 await in_turns(self._add_forms(copies, index, route, data))
             await pause_if_due()
-        return await self._add_copies(work, copies, is_copy=drops_if_deleted)
+        return await self._add_copies(work, copies, required)
+
+    def _required_topics(self, route: Route) -> Sequence[str]:
+        """Returns the queues that the publisher has named, or else the last that the message has.
+        One subscriber of several may leave without aborting the transaction."""
+        if route.exchange.name == DEFAULT_EXCHANGE:
+            return route.topic_ids
+        remaining = list(islice(filter(self.router.catalog.topic_by_id, route.topic_ids), 2))
+        if len(remaining) > 1 or route.transient_queues:
+            return ()
+        return remaining or route.topic_ids
 
     def _add_forms(self, copies: _Copies, index: int, route: Route, data: bytes) -> Steps[None]:
         yield from self.copies.statistics.count_missing_queues(route)
@@ -187,7 +197,7 @@ class StepPlanner:
                     continue
                 copies: _Copies = {}
                 await in_turns(self._add_forms(copies, index, route.redriven([queue]), data))
-                if copies and not await self._add_copies(work, copies, is_copy=True):
+                if copies and not await self._add_copies(work, copies, {}):
                     self.refused.add(topic.topic_id, topic.name, refusal)
                     by_topic.remove((topic, refusal))
                 else:
@@ -195,17 +205,20 @@ class StepPlanner:
             if not by_topic:
                 del refusals[index]
 
-    async def _add_copies(self, work: StepWork, copies: _Copies, *, is_copy: bool) -> _Refusals:
+    async def _add_copies(
+        self, work: StepWork, copies: _Copies, required: Mapping[str, Route]
+    ) -> _Refusals:
         """Adds the copies in batches. If a topic refuses a batch, its records are tried singly.
-        With `is_copy`, the copies for a deleted topic are dropped without an error."""
+        The copies for a deleted topic are dropped without an error, unless it is `required`."""
         refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         valid: set[tuple[bytes, bytes]] = set()  # batches, with the settings that accept them
         for (topic_id, partition), topic_copies in copies.items():
+            is_copy = topic_id not in required
             if (topic := self.router.catalog.topic_by_id(topic_id)) is None:
                 if is_copy:
                     continue
-                raise deleted_while_cut_off()
+                raise _queue_deleted(required[topic_id], topic_id)
             for batch_copies in _split_into_batches(
                 topic_copies, settings_of(topic).limits.batch_bytes_max
             ):
@@ -224,22 +237,26 @@ class StepPlanner:
                 await asyncio.sleep(0)
         return refusals
 
-    def _check_refusals(
-        self, messages: Sequence[RoutedMessage], refusals: _Refusals, *, drops_refused: bool
-    ) -> None:
-        """Raises a refusal if the publisher named the queue, or if every queue refused the message.
-        As outside transactions, the settings of one bound queue do not fail the publisher."""
+    def _check_refusals(self, messages: Sequence[RoutedMessage], refusals: _Refusals) -> None:
+        """Counts the refusals of bound queues, and raises the first refusal of any queue."""
         for index, by_topic in refusals.items():
-            route, data, _ = messages[index]
+            if messages[index].route.exchange.name != DEFAULT_EXCHANGE:
+                for topic, refused in by_topic:
+                    self.refused.add(topic.topic_id, topic.name, refused)
+        for by_topic in refusals.values():
             _, first_refusal = by_topic[0]
-            if route.exchange.name == DEFAULT_EXCHANGE:
-                raise first_refusal
-            for topic, refused in by_topic:
-                self.refused.add(topic.topic_id, topic.name, refused)
-            queue_count = 1 + route.extra_copies
-            is_refused_by_all = len(by_topic) >= queue_count
-            if is_refused_by_all and not (drops_refused and is_valid(data + route.exchange_header)):
-                raise first_refusal
+            raise first_refusal
+
+
+def _queue_deleted(route: Route, topic_id: str) -> RequestRefused:
+    if route.is_provisional:  # This node has found it in a catalog that may be outdated.
+        return deleted_while_cut_off()
+    # The publisher may have no right to learn the name of a bound queue.
+    which = f"the queue behind the exchange '{route.exchange.name}'"
+    if route.exchange.name == DEFAULT_EXCHANGE:
+        name = next(one.name for one in route.destinations if one.topic_id == topic_id)
+        which = f"the queue '{name}'"
+    return RequestRefused("TOPIC_NOT_FOUND", f"{which} was deleted before the commit")
 
 
 def _add_record(copies: _Copies, index: int, route: Route, record: bytes) -> None:

@@ -96,7 +96,7 @@ class StepRunner:
         messages: Sequence[RoutedMessage],
         deadline: Deadline,
         *,
-        drops_refused: bool = False,
+        drops_deleted: bool = False,
         planned: Sequence[PlannedBatch] = (),
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
@@ -109,7 +109,7 @@ class StepRunner:
         if step.end == pb.TRANSACTION_END_ABORT:
             command.abort.message = "its client aborted it"
             return _response((await self.coordinators.ask(command, deadline)).transaction)
-        work = await self.planner.plan(step, messages, deadline, drops_refused=drops_refused)
+        work = await self.planner.plan(step, messages, deadline, drops_deleted=drops_deleted)
         for batch in planned:
             work.add(batch)
         commits = step.end == pb.TRANSACTION_END_COMMIT
@@ -127,6 +127,8 @@ class StepRunner:
             is_delegated=is_only_step and work.is_one_command and not has_schedules,
             node_id=self.router.node_id,
         )
+        if self.coordinators.records_inputs:
+            begin.inputs.extend(work.input_groups)
         command.begin_step.CopyFrom(begin)
         self._admit(work)
         self._count_routed(messages)

@@ -140,5 +140,9 @@ class StepWork:
         ]
 
     @property
+    def input_groups(self) -> list[int]:
+        return [group for group, work in self.partitions.items() if work.acks or work.positions]
+
+    @property
     def is_one_command(self) -> bool:
         return sum(work.command_count for work in self.partitions.values()) == 1

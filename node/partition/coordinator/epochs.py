@@ -91,6 +91,8 @@ def join(
         rows.check_room(now)
         rows.begin(row, row.producer.producer_id, row.timeout_ms, now)
     rows.enlist(row.transaction, wanted)
+    if command.join.are_inputs:
+        rows.note_inputs(row.transaction, wanted)
     return reply(row)
 
 

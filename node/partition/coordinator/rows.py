@@ -141,6 +141,11 @@ def begin(row: own.CoordinatorRow, producer_id: int, timeout_ms: int, now: Circu
     row.transaction.CopyFrom(transaction)
 
 
+def note_inputs(transaction: own.CoordinatedTransaction, group_ids: Iterable[int]) -> None:
+    """Marks participants in which the transaction consumes records."""
+    transaction.inputs[:] = sorted({*transaction.inputs, *group_ids})
+
+
 def enlist(transaction: own.CoordinatedTransaction, group_ids: Iterable[int]) -> None:
     """Adds partitions, given by their Raft groups, to the participants."""
     joined = dict.fromkeys((*transaction.participants, *group_ids))
@@ -202,6 +207,7 @@ def finish(row: own.CoordinatorRow, report: own.FinishTransaction) -> None:
     if transaction.state in ENDING:
         transaction.state = COMMITTED if transaction.state == COMMITTING else ABORTED
         del transaction.participants[:]
+        del transaction.inputs[:]
 
 
 def aborted(transaction: own.CoordinatedTransaction) -> errors.Error:
@@ -219,4 +225,5 @@ def reply(row: own.CoordinatorRow, verdict: own.CoordinatorVerdict = DONE) -> ow
         verdict=verdict, transaction=row.transaction, producer=row.producer
     )
     del answer.transaction.participants[:]
+    del answer.transaction.inputs[:]
     return answer

@@ -143,6 +143,7 @@ def _start_attempt(
         # Its append was refused because the topic has grown, and is now divided.
         transaction.is_delegated = False
     rows.enlist(transaction, step.participants)
+    rows.note_inputs(transaction, step.inputs)
 
 
 def _complete(

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TypeVar
 
 from cluster.buffers import Buffer
-from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.api.exchanges.publishing import ExchangePublisher, RefusedByQueue, Route, RoutedMessage
 from node.api.transactions.buffer import BufferFull, TransactionBudget, TransactionBuffer
 from node.base.records.wire_fields import JOINED_BYTES_MIN, field_head
 from node.base.rpc.errors import RequestRefused
@@ -49,7 +49,7 @@ _CLIENT_ERRORS = frozenset(
 
 
 # A message's tag is its number in confirm mode. Otherwise a mandatory message has the function that
-# encodes its basic.return, which is sent if every queue refuses the message.
+# encodes its basic.return, which is sent if a queue refuses the message.
 _Tag = int | Callable[[], bytes] | None
 
 # Shorter waits are ordinary flow control, about which clients need not hear.
@@ -70,7 +70,8 @@ class ChannelPublishing:
         self._confirms: ConfirmSequence | None = None
         self._confirm_number = 0  # of the latest message in confirm mode
         self._transaction: TransactionBuffer | None = None
-        self._returns: list[bytes] = []  # basic.return frames, sent when the transaction commits
+        # The basic.return frames to send when the transaction commits, by the message's index.
+        self._returns: dict[int, bytes] = {}
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last_parsed: tuple[bytes, bytes, PublishEnvelope | None] = b"", b"", None
 
@@ -216,7 +217,7 @@ class ChannelPublishing:
         if not any(refusals):
             return
         for tag, refusal in zip(tags, refusals, strict=True):
-            if callable(tag) and isinstance(refusal, RefusedByAll):
+            if callable(tag) and isinstance(refusal, RefusedByQueue):
                 self._channel.send(tag())
         for refused in _publisher_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
@@ -251,33 +252,39 @@ class ChannelPublishing:
             code = ReplyCode.RESOURCE_ERROR if full.is_shared else ReplyCode.PRECONDITION_FAILED
             raise AmqpError(code, str(full)) from None
         if return_frames:
-            self._returns.append(return_frames)
+            self._returns[len(buffer.messages) - 1] = return_frames
 
-    def _end_transaction(self, buffer: TransactionBuffer) -> tuple[list[RoutedMessage], bytes]:
+    def _end_transaction(
+        self, buffer: TransactionBuffer
+    ) -> tuple[list[RoutedMessage], dict[int, bytes]]:
         """Returns the messages and the return frames, and begins the next transaction."""
-        returns, self._returns = self._returns, []
-        return buffer.clear(), b"".join(returns)
+        returns, self._returns = self._returns, {}
+        return buffer.clear(), returns
 
     async def _commit(self, transaction: TransactionBuffer) -> None:
         if self._publisher is not None and transaction.messages:
             await self._publisher.progress.wait()  # Messages from before tx.select come first.
             room = self._publisher.room_to_commit(transaction.messages)
             await _wait_as_blocked(self._channel.connection, room)
-        messages, return_frames = self._end_transaction(transaction)
+        messages, returns = self._end_transaction(transaction)
         self._client.published += len(messages)
-        await self._commit_atomically(messages, return_frames)
+        await self._commit_atomically(messages, returns)
         self._channel.send_method(m.TxCommitOk())
 
-    async def _commit_atomically(self, messages: list[RoutedMessage], return_frames: bytes) -> None:
+    async def _commit_atomically(
+        self, messages: list[RoutedMessage], returns: dict[int, bytes]
+    ) -> None:
         consuming = self._channel.consuming
         try:
             async with consuming.committing() as acks:
                 if messages or acks:
                     publisher = await self._open_publisher()
                     context = self._channel.connection.new_context()
-                    await self._api.transactions.commit_buffered(publisher, messages, acks, context)
-                if return_frames:
-                    self._channel.send(return_frames)
+                    await self._api.transactions.commit_buffered(
+                        publisher, messages, acks, context, returned=returns
+                    )
+                if returns:
+                    self._channel.send(b"".join(returns.values()))
         except RequestRefused as refused:
             raise _failed_commit(refused) from None
         if (settling := consuming.settled()) is not None:
@@ -292,13 +299,13 @@ def _confirmation(refused: RequestRefused | None) -> bool | None:
     """
     if refused is None:
         return True
-    closes_channel = refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByAll)
+    closes_channel = refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByQueue)
     return None if closes_channel else False
 
 
 def _publisher_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:
     """Returns the refusals except those caused by subscribers, which must not close the channel."""
-    return [why for why in filter(None, refusals) if not isinstance(why, RefusedByAll)]
+    return [why for why in filter(None, refusals) if not isinstance(why, RefusedByQueue)]
 
 
 def is_overflow(refused: RequestRefused) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from node.api.exchanges.publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
+from node.api.exchanges.publishing import ExchangePublisher, RefusedByQueue, Route, RoutedMessage
 from node.api.records import ExtraKeys, add_extra_keys
 from node.base.filters.jms_fields import DEFAULT_PRIORITY
 from node.base.records.wire_fields import field_head
@@ -228,7 +228,7 @@ class ExchangeTarget(TargetTerminus):
         for delivery, refused in zip(deliveries, refusals, strict=True):
             # A sender that wants no outcome keeps its link when a queue is full.
             is_harmless = (
-                refused is None or isinstance(refused, RefusedByAll) or is_overflow(refused)
+                refused is None or isinstance(refused, RefusedByQueue) or is_overflow(refused)
             )
             if delivery != PRESETTLED or not is_harmless:
                 by_refusal.setdefault(refused, []).append(delivery)

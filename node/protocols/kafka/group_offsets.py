@@ -79,7 +79,7 @@ class KafkaGroupOffsets(KafkaModule):
             may_begin = call.version >= _FIRST_BEGINNING_VERSION
             join = partial(self._transactions.join, request.transactional_id, producer_of(request))
             try:
-                return await join(names, call.context, may_begin=may_begin)
+                return await join(names, call.context, may_begin=may_begin, are_inputs=True)
             except RequestRefused as refused:
                 code = transaction_code(refused, knows_fenced=False)
                 raise KafkaRefused(code, refused.error.message) from refused

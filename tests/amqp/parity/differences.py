@@ -45,6 +45,19 @@ _REDELIVERY = _delivery(22, "m", headers={"x-delivery-count": 21}) | {"redeliver
 
 # Each key is a quotation from docs/protocols/amqp.md.
 DIFFERENCES = {
+    "A transaction that acknowledges messages is aborted": KnownDifference(
+        [
+            *(declare(), publish(), call(1, "Tx.Select"), get()),
+            call(1, "Basic.Ack", delivery_tag=1),
+            publish("output", "@q1"),
+            call(1, "Tx.Commit"),
+        ],
+        {
+            "1 Tx.CommitOk": ([{}], None),
+            "1 Channel.Close": (None, _close(406, "PRECONDITION_FAILED", 90, 20)),
+            "queues": ({"@q0": (0, 0)}, {"@q0": (1, 0)}),
+        },
+    ),
     "`basic.qos` also applies to the channel's running consumers": KnownDifference(
         [
             *(declare(), _PREFETCH_1, consume(1), publish("first"), publish("second")),

@@ -8,8 +8,8 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
-`basic.get` never competes with a single active consumer, and a transaction is rolled back if a
-queue was deleted during it.
+`basic.get` never competes with a single active consumer, a transaction is rolled back if a
+queue was deleted during it, and its messages are mandatory.
 """
 
 from __future__ import annotations
@@ -204,7 +204,8 @@ class StepSource:
             if self._chance(0.1):
                 properties["expiration"] = "3600000"
             fields = {"body": f"m{self._published}", "properties": properties}
-            fields |= {"exchange": exchange, "routing_key": key, "mandatory": self._chance(0.5)}
+            is_mandatory = self._chance(0.5) or self._channels[channel].mode == "Tx"
+            fields |= {"exchange": exchange, "routing_key": key, "mandatory": is_mandatory}
             step.append(call(channel, "Basic.Publish", **fields))
         if not exchange and not is_consumed and (key != "@own" or channel < 3):
             # A channel's `get` sees what it has just published.

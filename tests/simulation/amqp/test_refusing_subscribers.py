@@ -1,4 +1,4 @@
-"""Tests that a bound queue which refuses a message does not fail the message's publisher."""
+"""Tests that a bound queue which refuses a message fails it, but leaves the channel open."""
 
 import pytest
 
@@ -44,13 +44,13 @@ def refused_copies(cluster):
     ],
 )
 @with_amqp(nodes=1)
-async def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(
-    cluster, *, config, reason
-):
+async def test_a_native_publisher_hears_of_every_refusal(cluster, *, config, reason):
     caller = await with_picky_queue(cluster, config)
     await caller.publish("", "picky", dedup_id="first")
     fields = {"value": bytes(2_000), "dedup_id": "second"}
-    assert await caller.reached("amq.fanout", **fields) == ["own"]
+    result = await caller.publish("amq.fanout", **fields)
+    assert result.queues == ["own"]
+    assert f"REASON_{reason}" in str(result.error)
     assert refused_copies(cluster) == {("default/picky", reason): 1}
     for address in (("amq.direct", ""), ("", "picky")):
         result = await caller.publish(*address, **fields)
@@ -60,19 +60,20 @@ async def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(
 
 @pytest.mark.longer
 @with_amqp
-async def test_a_channel_stays_open_in_every_mode(cluster):
+async def test_a_refusal_is_reported_in_every_mode(cluster):
     await with_picky_queue(cluster, COMPACTED)
     plain, transactional = await cluster.channel(), await cluster.channel()
     confirms = await confirming(cluster)
     await transactional.call(m.TxSelect())
     for channel in (plain, confirms, transactional):
-        channel.publish("", b"stored", exchange="amq.fanout", mandatory=True)
+        channel.publish("", b"partly", exchange="amq.fanout", mandatory=True)
         channel.publish("", b"refused", exchange="amq.direct", mandatory=True)
-    assert await confirmed(confirms, 2) == [True, False]
-    await transactional.call(m.TxCommit())
-    assert [one.body for one in await plain.take(1, m.BasicReturn)] == [b"refused"]
-    for channel in (plain, confirms, transactional):
-        assert await channel.count("own") == 3
+    assert await confirmed(confirms, 2) == [False, False]
+    with closes("channel", 406, "tx aborted"):
+        await transactional.call(m.TxCommit())
+    assert [one.body for one in await plain.take(2, m.BasicReturn)] == [b"partly", b"refused"]
+    for channel in (plain, confirms):
+        assert await channel.count("own") == 2
     assert refused_copies(cluster) == {("default/picky", "MALFORMED_BATCH"): 6}
     plain.publish("picky")
     with closes("channel", 406, "no key"):

@@ -165,12 +165,14 @@ async def test_deleted_queues_and_delays_do_not_disturb_a_commit(cluster):
     channel.ack((await channel.get("in")).delivery_tag)
     delay = join_properties({BasicProperty.HEADERS: encode_fields({"x-delay": 2_000})})
     channel.publish("", b"delayed", exchange="later", properties=delay)
-    channel.publish("b", b"dropped")
+    for queue in "ab":
+        await channel.call(m.QueueBind(queue=queue, exchange="amq.fanout"))
+    channel.publish("", b"broadcast", exchange="amq.fanout")
     for queue in ("in", "b"):
         await channel.call(m.QueueDelete(queue=queue))
     await asyncio.sleep(3)
     await channel.call(m.TxCommit())
-    assert await channel.get("a") is None, "the delay starts at the commit"
+    assert await drained(channel, "a") == [b"broadcast"], "the delay starts at the commit"
     await asyncio.sleep(2.5)
     assert await drained(channel, "a") == [b"delayed"]
 
@@ -315,3 +317,34 @@ async def test_a_commit_without_a_majority_does_not_claim_an_outcome_that_it_lac
     assert copies == await drained(reader, "b")
     assert [*copies, *left] == [b"first", b"second"]
     assert "tx outcome unknown: " in caught.value.text or left
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize(
+    ("exchange", "key"),
+    [("", "b"), ("amq.fanout", ""), ("", "missing"), ("amq.direct", "unbound")],
+)
+@with_amqp(nodes=1)
+async def test_a_job_stays_if_the_queue_of_its_output_is_missing(cluster, *, exchange, key):
+    channel = await with_jobs(cluster, b"job")
+    await channel.call(m.QueueBind(queue="b", exchange="amq.fanout"))
+    channel.ack((await channel.get("in")).delivery_tag)
+    channel.publish(key, b"output", exchange=exchange)
+    await channel.call(m.QueueDelete(queue="b"))
+    with closes("channel", 406, "tx aborted"):
+        await channel.call(m.TxCommit())
+    await asyncio.sleep(1)
+    assert await drained(await cluster.channel(), "in") == [b"job"]
+
+
+@pytest.mark.longer
+@with_amqp(nodes=1)
+async def test_a_returned_message_a_late_reply_and_an_unheard_event_commit(cluster):
+    channel = await with_jobs(cluster, b"job")
+    channel.ack((await channel.get("in")).delivery_tag)
+    channel.publish("amq.gen-requester", b"reply")
+    channel.publish("missing", b"returned", mandatory=True)
+    channel.publish("event", exchange="amq.topic")
+    await channel.call(m.TxCommit())
+    assert [one.body for one in await channel.take(1, m.BasicReturn)] == [b"returned"]
+    assert (await (await cluster.channel()).declare("in")).message_count == 0

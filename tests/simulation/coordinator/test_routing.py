@@ -30,13 +30,16 @@ async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     for name in "wide", "short", "picky":
         await caller.bind("events", name)
     large = bytes(200)
-    await client.run(publishes=publish("events", b"1", large), end=COMMIT)
+    await client.run(publishes=publish("events", b"1", b"1"), end=COMMIT)
     with aborted("QUOTA", "maximum length"):
         await client.run(publishes=publish("events", b"2"), number=2, end=COMMIT)
     await client.run(publishes=publish("", b"3", key="wide"), number=3)
     await client.run(number=3, end=ABORT)
     for reason, publishes in [
         ("RECORD_TOO_LARGE", publish("", large, key="picky")),
+        ("RECORD_TOO_LARGE", publish("events", large)),
+        ("TOPIC_NOT_FOUND", publish("", b"4", key="missing")),
+        ("TOPIC_NOT_FOUND", publish("amq.direct", b"4", key="unbound")),
         ("EXCHANGE_NOT_FOUND", publish("missing", b"4")),
         ("BAD_REQUEST", publish("events", b"4", dedup_id="id")),
     ]:
@@ -47,9 +50,8 @@ async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     buffered = [RoutedMessage(route, Record(value=b"5").SerializeToString())] * 1_500
     await client.api.transactions.commit_buffered(publisher, buffered, [], ANYONE)
     publisher.close()
-    assert await client.values("wide") == [b"1", large, *[b"5"] * 1_500]
-    assert await client.values("short") == [b"1", large]
-    assert await client.values("picky") == [b"1"]
+    assert await client.values("wide") == [b"1", b"1", *[b"5"] * 1_500]
+    assert await client.values("short") == await client.values("picky") == [b"1", b"1"]
 
 
 @pytest.mark.longer
@@ -74,7 +76,8 @@ async def test_each_message_counts_once_as_routed_or_unroutable(cluster):
     client, counters = Client(cluster), cluster.nodes[1].broker.counters
     await RoutingCaller(cluster).queues("jobs")
     receiver = await RecordingReceiver.of(await OwningConnection(cluster, 1).declare("mine"))
-    publishes = [publish("", b"1", key=name)[0] for name in ("jobs", "mine", "missing")]
+    publishes = [publish("", b"1", key=name)[0] for name in ("jobs", "mine")]
+    publishes += publish("amq.topic", b"1", key="nobody.listens")
     await client.run(publishes=publishes, end=COMMIT)
     await cluster.until(lambda: receiver.values, "the copy")
     assert (counters.routed_messages, counters.unroutable_messages) == (2, 1)

@@ -9,6 +9,9 @@ from kafka.protocol.producer.transaction import WriteTxnMarkersRequest
 
 from node.protocols.kafka.batches.batch_encoder import gap_marker
 from node.protocols.kafka.errors import KafkaCode
+from quorumq import methods
+from quorumq.v1.admin_pb2 import DeleteTopicRequest
+from tests.simulation.admin_harness import ask
 from tests.simulation.groups.harness import SimulatedMember, coordinator_for, coordinator_of, fails
 from tests.simulation.kafka.harness import with_kafka
 from tests.simulation.kafka.offsets import delete_before
@@ -311,3 +314,23 @@ async def test_the_features_of_kafka_4_are_announced(cluster):
     response = await cluster.connect().call(ApiVersionsRequest(), 4)
     levels = {one.name: one.max_version_level for one in response.finalized_features}
     assert levels == {"group.version": 1, "share.version": 2, "transaction.version": 2}
+
+
+@pytest.mark.longer
+@both_protocols
+@pytest.mark.parametrize("has_offsets", [True, False])
+@with_two_partitions
+async def test_offsets_are_not_committed_without_their_output(
+    cluster, client, *, is_old, has_offsets
+):
+    await client.create_topic("output")
+    producer = await opened(cluster, is_old=is_old)
+    await succeed(*producer.sending(b"a"), *producer.sending(b"b", topic="output", partition=0))
+    if has_offsets:
+        await succeed(*producer.staging(0, partition=1))
+    await ask(cluster, 1, methods.DELETE_TOPIC, DeleteTopicRequest(name="output"))
+    code = await producer.end(commit=True)
+    # Flink keeps its offsets elsewhere, and would lose the other records of an aborted transaction.
+    assert (code == "NONE") != has_offsets
+    assert await settled_values(client) == [[] if has_offsets else [b"a"]]
+    assert await committed_offset(client, partition=1) == -1

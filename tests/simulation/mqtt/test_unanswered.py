@@ -86,15 +86,16 @@ async def test_a_refused_qos_2_message_spares_those_in_its_transaction(cluster, 
 
 @pytest.mark.longer
 @administered
-async def test_the_settings_of_a_bound_queue_do_not_fail_a_device(cluster, client):
+async def test_a_device_hears_that_a_bound_queue_has_refused_its_message(cluster, client):
     await client.routing.declare_queue("small")
     await client.admin.alter_topic("small", record_bytes_max=1_000)
     await client.routing.bind("amq.fanout", queue="small")
     await client.mqtt.set_mapping("a", exchange="amq.fanout", direction="in")
     watcher, device = await cluster.connect("watcher"), await cluster.resume("device")
     await watcher.subscribe("a")
-    assert [await device.publish("a", bytes(2_000), qos) for qos in (1, 2)] == [0, 0]
-    assert len(await seen(watcher)) == 2
+    assert [await device.publish("a", bytes(2_000), qos) for qos in (1, 2)] == [QUOTA_EXCEEDED] * 2
+    assert await device.publish("a", b"fits") == 0
+    assert await seen(watcher) == [b"fits"]
 
 
 @pytest.mark.longer

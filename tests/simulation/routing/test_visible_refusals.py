@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.cli.framework.failures import CommandFailed
 from node.cli.messages.exchange_publish import LinePublisher
 from node.messaging.queues import refused_copies
 from quorumq.v1 import errors_pb2 as errors
@@ -38,6 +39,8 @@ async def test_each_result_separates_the_queues_that_stored_from_those_that_refu
     partly = routing.PublishResult(
         queue_count=2, queues=["own"], refused_count=1, refusals=[refusal]
     )
+    assert response.results[1].error.reason == errors.REASON_RECORD_TOO_LARGE
+    response.results[1].ClearField("error")
     assert list(response.results) == [stored, partly, stored]
     failed = await caller.publish("amq.direct", value=LARGE)
     assert failed.HasField("error")
@@ -62,9 +65,9 @@ async def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rar
 ):
     caller = await with_picky_queue(cluster, SMALL | {"dedup_window_count": 0})
     for node_id in (1, 1, 3):
-        await RoutingCaller(cluster, node_id).reached("amq.fanout", value=LARGE)
+        await RoutingCaller(cluster, node_id).publish("amq.fanout", value=LARGE)
     await asyncio.sleep(2)
-    await RoutingCaller(cluster, 2).reached("amq.fanout", dedup_id="id")
+    await RoutingCaller(cluster, 2).publish("amq.fanout", dedup_id="id")
     assert caplog.text.count("queue default/picky refused") == 3
     picky = await described(caller, "picky")
     assert picky.refused_messages == 4
@@ -73,7 +76,7 @@ async def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rar
     assert [one.refused_messages for one in listed] == [0, 4]
 
     await asyncio.sleep(60)
-    await caller.reached("amq.fanout", value=LARGE)
+    await caller.publish("amq.fanout", value=LARGE)
     assert "(3 so far on this node): RECORD_TOO_LARGE" in caplog.text
     # This is how a node of an earlier release answers.
     del cluster.nodes[3].broker.cluster.calls._served["queue.refused"]
@@ -120,7 +123,7 @@ async def test_delayed_messages_are_counted_until_they_are_due(cluster):
 
 
 @with_backend(nodes=1)
-async def test_the_command_counts_stored_and_refused_copies_apart(backend):
+async def test_the_command_stops_at_a_refused_copy(backend):
     async def lines():
         yield b"short"
         yield LARGE
@@ -131,7 +134,6 @@ async def test_the_command_counts_stored_and_refused_copies_apart(backend):
             await client.routing.bind("amq.fanout", queue=name)
         await client.admin.alter_topic("small", **SMALL)
         publisher = LinePublisher(client, "default", "amq.fanout", Record())
-        await publisher.run(lines())
-        assert publisher.by_queue == {"ok": 2, "small": 1}
-        assert publisher.refused_by_queue == {"small": 1}
-        assert publisher.reasons == {"RECORD_TOO_LARGE"}
+        with pytest.raises(CommandFailed, match="line 2"):
+            await publisher.run(lines())
+        assert publisher.by_queue == {"ok": 1, "small": 1}

@@ -240,30 +240,31 @@ async def test_a_subscription_outlives_its_queue_and_redrives_or_counts_its_mess
 
 @pytest.mark.longer
 @with_sns
-async def test_a_message_that_is_too_large_for_a_queue_is_redriven_or_counted(sns):
+async def test_a_message_that_is_too_large_for_a_queue_is_redriven_or_fails(sns):
     small = {"MaximumMessageSize": 1024}
     await sns.create("t")
     await sns.sqs.create("dead")
-    saved = await sns.subscribed("t", "saved", small, **redrive_to("dead"))
-    await sns.subscribed("t", "lost", small)
+    await sns.subscribed("t", "saved", small, **redrive_to("dead"))
     await sns.publish("t", "x" * 1025)
-    assert await sns.bodies("saved") == await sns.bodies("lost") == []
+    assert await sns.bodies("saved") == []
     assert messages_in(await sns.bodies("dead")) == ["x" * 1025]
-    assert await undelivered(sns) == [(1, ["lost"])]
-    await sns.call("Unsubscribe", SubscriptionArn=saved)
-    await sns.publish("t", "x" * 1025)  # As on AWS, it succeeds although no queue takes it.
+    await sns.subscribed("t", "small", small)
+    with refused("InvalidState", "queue small "):
+        await sns.publish("t", "x" * 1025)
+    assert await undelivered(sns) == [(1, ["small"])]
 
 
 @pytest.mark.longer
 @with_sns
 async def test_the_envelope_makes_no_message_too_large(sns):
     await sns.create("t", MaximumMessageSize=str(1 << 20))
-    await sns.subscribed("t", "small", {"MaximumMessageSize": 1024})
+    small = await sns.subscribed("t", "small", {"MaximumMessageSize": 1024})
     await sns.subscribed("t", "large")
     quotes = '"\u00e9' * 300_000
     await sns.subscribed("t", "filtered", **RAW, **policy("MessageBody", n=[1]))
-    for message in ("x" * 1024, quotes):
-        await sns.publish("t", message)
+    await sns.publish("t", "x" * 1024)
+    await sns.call("Unsubscribe", SubscriptionArn=small)
+    await sns.publish("t", quotes)
     assert messages_in(await sns.bodies("small")) == ["x" * 1024]
     assert messages_in(await sns.bodies("large")) == ["x" * 1024, quotes]
     document = json.dumps({"n": 1, "padding": "x" * 500_000})

@@ -86,7 +86,8 @@ class ReceiptStore:
 
     async def store_deduplicated(self, messages: Sequence[RoutedMessage]) -> None:
         """Stores a slice at a time, each with a deadline of its own. A queue that refuses its copy
-        does not keep it from the others."""
+        does not keep it from the others, and its refusal is raised at the end."""
+        refusal = None
         part = list[RoutedMessage]()
         count = 0
         for number, message in enumerate(messages, 1):
@@ -94,14 +95,22 @@ class ReceiptStore:
             count += len(message.route.topic_ids)
             if count >= SLICE_QUEUES or number == len(messages):
                 deadline = Deadline(_TIMEOUT_S)
-                await retry(partial(self._store_slice, part, deadline), deadline, on=RequestRefused)
+                store = partial(self._store_slice, part, deadline)
+                refusal = await retry(store, deadline, on=RequestRefused) or refusal
                 part = []
                 count = 0
+        if refusal is not None:
+            raise refusal
 
-    async def _store_slice(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> None:
-        for failure in await store_copies(self._copies, messages, deadline):
-            if failure is not None and failure.is_temporary:
+    async def _store_slice(
+        self, messages: Sequence[RoutedMessage], deadline: Deadline
+    ) -> RequestRefused | None:
+        """Raises a temporary failure, and returns a final one."""
+        failures = list(filter(None, await store_copies(self._copies, messages, deadline)))
+        for failure in failures:
+            if failure.is_temporary:
                 raise failure
+        return failures[0] if failures else None
 
     async def _transact(
         self, receipt_batch: PlannedBatch, messages: Sequence[RoutedMessage], deadline: Deadline
@@ -115,7 +124,7 @@ class ReceiptStore:
             timeout_ms=int(2 * _TIMEOUT_S * 1000),
         )
         caller = Caller(session_key(_PRINCIPAL, row))
-        transact = partial(self._steps.transact, drops_refused=True, planned=[receipt_batch])
+        transact = partial(self._steps.transact, drops_deleted=True, planned=[receipt_batch])
         attempt = partial(transact, caller, step, messages, deadline)
         response = await commit_with_retries(attempt, deadline, RETRY_S)
         if response.state == transactions.TRANSACTION_STATE_COMMITTED:

@@ -126,10 +126,14 @@ class TopicPublisher(TopicOperations):
 
 
 def _error_of(result: PublishResult) -> SqsError:
-    """SDKs must not retry for a full queue or disk. It stays full for longer than they try, and
-    each attempt would store the message again in all other queues."""
+    """SDKs must not retry for a full queue or disk, or for a queue's size limit. That lasts longer
+    than they try, and each attempt would store the message again in all other queues."""
     refused = RequestRefused.from_error(result.error)
-    if refused.reason != "DISK_FULL" and not asks_for_nack(refused):
+    if refused.reason not in (
+        "DISK_FULL",
+        "RECORD_TOO_LARGE",
+        "BATCH_TOO_LARGE",
+    ) and not asks_for_nack(refused):
         return as_sns_error(refused, "Publish")
     names = [one.queue for one in result.refusals if one.reason == result.error.reason]
     listed = ", ".join(names[:_NAMED_MAX])
