@@ -9,6 +9,7 @@ from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.publishers import confirmed, confirming
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.routing.exchanges import RoutingCaller
+from tests.simulation.transient.harness import leave_no_space
 
 COMPACTED = {"compaction": True}
 FULL_WINDOW = {"dedup_window_count": 1, "dedup_window_ms": 600_000}
@@ -91,3 +92,16 @@ async def test_reject_publish_still_causes_a_nack(cluster):
         channel.publish("", exchange="amq.fanout")
     assert await confirmed(channel, 2) == [True, False]
     assert await channel.count("own") == 2
+
+
+@with_amqp(nodes=1)
+async def test_an_exclusive_queue_does_not_stop_a_publisher(cluster):
+    channel = await confirming(cluster)
+    await channel.declare("durable")
+    await channel.declare("own", exclusive=True)
+    for queue in ("durable", "own"):
+        await channel.call(m.QueueBind(queue=queue, exchange="amq.fanout"))
+    leave_no_space(cluster, 1)
+    channel.publish("", b"event", exchange="amq.fanout")
+    assert await confirmed(channel, 1) == [True]
+    assert [await channel.count(queue) for queue in ("durable", "own")] == [1, 0]

@@ -85,3 +85,29 @@ async def test_a_purge_removes_no_prefetched_record_later(cluster, client):
         assert await client.routing.purge_queue("jobs") == JOBS - 5
         consumer.stop()
     assert (await account(client)).waiting == 5
+
+
+@with_client(nodes=1, until_s=600)
+async def test_a_record_that_is_too_large_holds_up_only_its_partition(cluster, client):
+    await client.admin.create_topic("t", partitions=2)
+    await client.admin.create_subscription("t", "s", kind="stream")
+    for partition, value in ((0, b"before"), (0, bytes(100_000)), (0, b"after"), (1, b"other")):
+        await client.send("t", value, partition=partition)
+    values, errors = [], []
+
+    async def handle(record):
+        values.append(record.value)
+
+    def on_error(_record, error):
+        errors.append(error.reason)
+
+    async with client.consumer("t", "s", max_message_bytes=65_536) as consumer:
+        running = asyncio.create_task(consumer.run(handle, on_error=on_error))
+        await asyncio.sleep(45)
+        assert (sorted(values), errors) == ([b"before", b"other"], ["RECORD_TOO_LARGE"] * 2)
+        assert (await client.admin.positions("t", "s"))[0].position == 1
+        await client.admin.delete_records("t", {0: 2})
+        await asyncio.sleep(45)
+        assert (values[2:], len(errors)) == ([b"after"], 2)
+        consumer.stop()
+        await running
