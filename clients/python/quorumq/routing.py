@@ -322,7 +322,7 @@ class Routing(ServiceCalls):
 
         In the result, `queues` names the queues that stored it and `refusals` those that rejected
         it. A `queue_count` of 0 means that it had no route and was discarded. A rejection raises an
-        error only if that queue has `reject-publish`, or if no queue stored the record.
+        error, unless that queue is exclusive, has no `reject-publish`, and another stored it.
 
         Args:
             exchange: The exchange. "" routes to the queue that `routing_key` names.

@@ -53,8 +53,8 @@ def publish(exchange: str, file: str, namespace: str, mandatory: bool, **given: 
     """Publish each line of FILE, or of standard input, through EXCHANGE.
 
     The exchange '' routes to the queue that --routing-key names. The command prints how many
-    messages each queue has stored or refused. It stops at a message that no queue stores, or that
-    a full queue rejects.
+    messages each queue has stored or refused. It stops at a message that a queue refuses, unless
+    that queue is exclusive and another has stored it.
     """
     input_format = given.pop("input_format")
     encoding = given.pop("encoding")
