@@ -192,6 +192,7 @@ async def test_a_job_whose_commits_fail_reaches_its_delivery_limit(cluster):
             await channel.call(m.TxCommit())
         channel = await channel.client.channel()
         await channel.call(m.TxSelect())
+    await asyncio.sleep(1)  # The dead letter is moved in the background.
     assert (deliveries, await drained(channel, "b")) == (3, [b"job"])
 
 
