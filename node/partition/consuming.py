@@ -6,6 +6,7 @@ records in the subscriptions' accounts.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
@@ -117,13 +118,21 @@ def redrive(machine: Partition, command: c.Redrive | c.EndRedrive) -> c.Reply:
     if departed and machine.machine_version >= features.LEASE_OPTIONS:
         # Letters depart before an EndRedrive only if the Redrive deletes them.
         cause = Cause.PURGE if isinstance(command, c.Redrive) else Cause.REDRIVE
-        _remove_departed(machine, base_offset, departed, cause)
+        removals.note_deletion(machine, cause, list(ranges_of(base_offset, departed)))
+        _settle_departed(machine, machine.queues, base_offset, departed, cause)
     return reply
 
 
 def _begin_kept_redrive(machine: Partition, command: c.Redrive) -> c.Reply:
     queue = machine.queues.get(command.kept_by)
-    bits = 0 if queue is None else queue.letters_among(command.base_offset, command.bits)
+    if queue is None:
+        bits = 0
+    elif command.are_unsettled:
+        stored = machine.stored_bits(command.base_offset, command.bits.bit_length())
+        bits = queue.settled.unsettled(command.base_offset, command.bits & stored)
+        command = replace(command, bits=bits)
+    else:
+        bits = queue.letters_among(command.base_offset, command.bits)
     is_free = machine.redrives.departing is None
     reply = machine.redrives.begin(replace(command, bits=bits), next_offset=machine.stable_offset)
     if is_free and isinstance(reply, c.Redriven) and not command.subscription_id:
@@ -143,18 +152,23 @@ def _end_kept_redrive(
 def _remove_letters(
     machine: Partition, letters: c.Redrive | DepartingLetters, cause: Cause
 ) -> None:
-    """Removes dead letters from the queue in which they wait."""
-    if (queue := machine.queues.get(letters.kept_by)) is not None:
+    """Removes records from the queue in which they wait."""
+    if (queue := machine.queues.get(letters.kept_by)) is None:
+        return
+    if letters.are_unsettled:
+        _settle_departed(machine, [queue], letters.base_offset, letters.bits, cause)
+    else:
         select = partial(overlap, base=letters.base_offset, bits=letters.bits)
         queue.remove_letters(select, cause, machine.wall_time_ms, includes_pending=True)
 
 
-def _remove_departed(machine: Partition, base_offset: int, bits: int, cause: Cause) -> None:
-    """Removes dead letters from all queues. Bit i stands for `base_offset` + i."""
+def _settle_departed(
+    machine: Partition, queues: Iterable[Queue], base_offset: int, bits: int, cause: Cause
+) -> None:
+    """Removes records from the backlogs of queues. Bit i stands for `base_offset` + i."""
     offsets = offsets_of(base_offset, bits)
     ranges = list(ranges_of(base_offset, bits))
-    removals.note_deletion(machine, cause, ranges)
-    for queue in machine.queues:
+    for queue in queues:
         with removals.removing(machine, queue, cause, ranges):
             queue.remove_departed(offsets, next_offset=machine.stable_offset)
 

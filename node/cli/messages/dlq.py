@@ -14,6 +14,7 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths,
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.impacts import confirm_removal
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
@@ -23,6 +24,7 @@ from quorumq import Client, Reader, Record
 from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
+_PURGING = "deleting dead letters"
 _COLUMNS = (
     ("partition", "partition"),
     ("offset", "offset"),
@@ -297,7 +299,8 @@ def redrive(**given: Any) -> None:
     """Return unsettled dead letters to their source subscriptions.
 
     Each record is requeued once with its failure count reset, and is removed from the dead-letter
-    topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
+    topic. Other subscriptions do not receive it. With --unsettled-in, it leaves only that queue.
+    Use `quorumq cluster cancel` to stop a redrive.
     """
     _redrive_or_purge(**given)
 
@@ -314,18 +317,16 @@ def purge(**given: Any) -> None:
     _redrive_or_purge(discard=True, **given)
 
 
-def _confirm_move(topic: str, *, discard: bool, yes: bool) -> None:
-    """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
-    doing = "deleting dead letters"
-    is_terminal = sys.stdin.isatty()
-    if discard and not is_terminal:
-        session.confirm(yes, doing, "")  # The usage error must not depend on a connection.
+def _confirm_move(request: pb.RedriveRequest, topic: str, *, yes: bool) -> None:
+    """A purge needs consent, which is added to the request. A redrive removes nothing, and asks
+    only at a terminal, about live messages."""
     is_delayed = session.run(lambda client: _warn_of_delays(client, topic))
-    if is_terminal and (discard or is_delayed):
-        risk = ", which may be live messages" if is_delayed else ""
-        session.confirm(
-            yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?"
-        )
+    risk = ", which may be live messages" if is_delayed else ""
+    if request.discard:
+        question = f"Delete dead letters of {topic}{risk}?"
+        request.consent = confirm_removal(yes, _PURGING, question, redrive=request)
+    elif is_delayed and sys.stdin.isatty():
+        session.confirm(yes, "", f"Redrive dead letters of {topic}{risk}?")
 
 
 def _keeper(topic: str, filters: dict[str, Any]) -> str:
@@ -362,28 +363,34 @@ def _redrive_or_purge(
     records = [
         session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
     ]
-    _confirm_move(dead_letter_topic, discard=discard, yes=yes or dry_run)
-    kept_by = _keeper(dead_letter_topic, filters)
-
-    async def start(client: Client) -> pb.Operation:
-        return await client.admin.redrive(
-            dead_letter_topic,
-            topic=filters["topic"] or "",
-            subscription=filters["subscription"] or "",
-            reason_contains=filters["reason"] or "",
+    if discard and not sys.stdin.isatty():
+        session.confirm(yes or dry_run, _PURGING, "")  # This error must not need a connection.
+    request = pb.RedriveRequest(
+        source_topic=filters["topic"],
+        source_subscription=filters["subscription"],
+        reason_contains=filters["reason"],
+        key=None if key is None else key.encode(),
+        max_records=filters["count"],
+        records_per_s_max=rate,
+        dry_run=dry_run,
+        discard=discard,
+        subscription=filters.get("unsettled_in"),
+        kept_by=_keeper(dead_letter_topic, filters),
+    )
+    if destination := filters.get("destination"):
+        request.destination_topic, request.destination_subscription = destination
+    if records or filters["exact_reason"] is not None:
+        selection = pb.RedriveSelection(
+            dead_letter_topic=dead_letter_topic,
+            records=[pb.PartitionOffset(partition=number, offset=at) for number, at in records],
             reason=filters["exact_reason"],
-            records=records or None,
-            key=None if key is None else key.encode(),
-            max_records=filters["count"] or 0,
-            records_per_s_max=rate or 0,
-            dry_run=dry_run,
-            discard=discard,
-            unsettled_in=filters.get("unsettled_in") or "",
-            destination=filters.get("destination"),
-            kept_by=kept_by,
         )
+        request.selection.CopyFrom(selection)
+    else:
+        request.dead_letter_topic = dead_letter_topic
+    _confirm_move(request, dead_letter_topic, yes=yes or dry_run)
 
     if dry_run:
         verb = "deleted" if discard else "redriven"
         print(f"dry run: matching dead letters are counted, and none is {verb}", file=sys.stderr)
-    operate(start, wait=wait)
+    operate(lambda client: client.admin._start_redrive(request), wait=wait)

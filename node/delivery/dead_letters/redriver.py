@@ -9,7 +9,8 @@ The original record is not leased again instead, because retention may have remo
 The coordinator (redrive_coordinator.py) requests one *step* at a time, which selects some letters
 and moves them. A letter is *stuck* if no destination can take it, and then stays where it is.
 
-Letters that a queue keeps (kept.py) move in the same way, but leave only that queue.
+Letters that a queue keeps (kept.py) move in the same way, but leave only that queue. So does the
+backlog of one queue, if the topic has other subscriptions.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.base.background.timing import every
+from node.base.consent import counted_ends
 from node.base.counters import NodeCounters
 from node.base.filters.topic_filters import name_fault
 from node.base.records.batches import batch_of, records_of
@@ -46,11 +49,17 @@ from node.delivery.dead_letters.letters import (
 )
 from node.delivery.dead_letters.pending import PendingLetters
 from node.delivery.dead_letters.provenance import LetterRecognizer, NotesBuilder, append_of
-from node.delivery.dead_letters.selection import decode_arguments, selected_offsets
+from node.delivery.dead_letters.selection import (
+    decode_arguments,
+    has_other_subscriptions,
+    selected_offsets,
+    takes_any_record,
+)
 from node.delivery.dead_letters.targets import has_owned, partition_of_key
 from node.log.dependencies import depend_on, depend_on_sender
 from node.partition.commands import (
     ADDRESSED,
+    DEPARTED_AHEAD_MAX,
     UNSTAMPED,
     DeadLetterOrigin,
     EndRedrive,
@@ -96,6 +105,9 @@ _NO_MQTT_TOPIC = RequestRefused(
 _BARE = RequestRefused("BAD_REQUEST", "the dead letter was stored without a copy of its record")
 _FULL = RequestRefused("QUOTA", "the queue has reached a limit; redrive when it has room")
 _TOO_LARGE = RequestRefused("RECORD_TOO_LARGE", "a record exceeds the queue's record_bytes_max")
+_TOO_SCATTERED = RequestRefused(
+    "QUOTA", "too many records have left the middle of the queue; consume its head first"
+)
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # These errors concern the records themselves, so a retry would fail too.
 _PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
@@ -137,7 +149,9 @@ class _Selection:
 
     wanted: admin.RedriveRequest
     next_offset: int
-    kept_by: str = ""  # as in Redrive
+    # These two are as in Redrive.
+    kept_by: str = ""
+    are_unsettled: bool = False
     letters: dict[_Destination, list[int]] = field(default_factory=dict)
     count: int = 0
     size: int = 0
@@ -215,10 +229,12 @@ class Redriver:
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
             count_left = request.count_max - state.count
             find = self._find_kept if wanted.kept_by else self._find
-            selection = await find(local, wanted, request.from_offset, state.end_offset, count_left)
+            end = min(state.end_offset, self._consented_end(local, wanted))
+            selection = await find(local, wanted, request.from_offset, end, count_left)
             if wanted.dry_run:
                 state.count = selection.count
             else:
+                await self._spare_other_subscriptions(local, selection)
                 for destination, offsets in selection.letters.items():
                     state = await self._move(
                         local, request.operation, destination, offsets, selection
@@ -226,10 +242,33 @@ class Redriver:
         return pb.RedriveStepResponse(
             next_offset=selection.next_offset,
             count=state.count,
-            has_ended=selection.next_offset >= state.end_offset,
+            has_ended=selection.next_offset >= end,
             stuck_records=selection.stuck_records,
             stuck_error=selection.stuck.error if selection.stuck is not None else None,
         )
+
+    def _consented_end(self, local: LocalReplica, wanted: admin.RedriveRequest) -> int:
+        """Returns the offset up to which the preview of a purge has counted the letters."""
+        topic = self.router.catalog.topic(local.topic)
+        ends = counted_ends(wanted.consent, topic.topic_id) if topic else None
+        return sys.maxsize if ends is None else ends.get(local.partition, 0)
+
+    async def _spare_other_subscriptions(self, local: LocalReplica, selection: _Selection) -> None:
+        """Makes a move of one queue's records leave them in the topic, if others need them."""
+        catalog = self.router.catalog
+        name = selection.wanted.subscription
+        if not (name and selection.letters and has_other_subscriptions(catalog, local.topic)):
+            return
+        await self.router.ensure_machine_version(local, features.CONSENT)
+        row = catalog.subscription_by_name(local.topic, name)
+        queue = row and local.store.machine.queues.get(row.subscription_id)
+        # With no room to note them, the queue would deliver the records that have been moved.
+        if not queue or len(queue.cancelled) >= DEPARTED_AHEAD_MAX:
+            selection.add_stuck(selection.count, _TOO_SCATTERED if queue else _GONE)
+            selection.letters.clear()
+            return
+        selection.kept_by = queue.subscription_id
+        selection.are_unsettled = True
 
     async def _move(
         self,
@@ -241,7 +280,8 @@ class Redriver:
     ) -> Redriven:
         """Returns when the records have arrived, or `selection` has the reason why they stay."""
         bits = sum(1 << (offset - offsets[0]) for offset in offsets)  # bit 0 is the first offset
-        command = Redrive(UNSTAMPED, operation, offsets[0], bits, *to, kept_by=selection.kept_by)
+        keeper = selection.kept_by, selection.are_unsettled
+        command = Redrive(UNSTAMPED, operation, offsets[0], bits, *to, *keeper)
         state = await self._redrive(local, command)
         if local.store.machine.redrives.departing is None:
             return state  # deleted
@@ -287,7 +327,8 @@ class Redriver:
             return _GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        read = _read_departing_kept if letters.kept_by else _read_departing
+        are_kept = letters.kept_by and not letters.are_unsettled
+        read = _read_departing_kept if are_kept else _read_departing
         originals, records, notes = await read(catalog, local, source, letters)
         if not records:
             return None  # Retention has removed them.
@@ -353,7 +394,7 @@ class Redriver:
                     continue
                 record = records_pb2.Record.FromString(body)
                 letter = recognizer.letter_of(record, row)
-                if letter is None and wanted.subscription:  # A move takes other records too.
+                if letter is None and takes_any_record(wanted, catalog, local.topic):
                     letter = Letter("", "", local.partition, "")
                 if letter is not None:
                     await self._consider(selection, offset, letter, record)

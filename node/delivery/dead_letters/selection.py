@@ -38,6 +38,15 @@ def has_other_subscriptions(catalog: TopicCatalog, topic: int) -> bool:
     return len(catalog.subscriptions_of(topic)) > 1
 
 
+def takes_any_record(request: pb.RedriveRequest, catalog: TopicCatalog, topic: int) -> bool:
+    """Returns whether a move also takes records that are no dead letters. Those that it names leave
+    the whole topic, so several subscriptions must not depend on them."""
+    if request.subscription:
+        return True
+    is_named = bool(request.selection.records and request.destination_topic)
+    return is_named and not has_other_subscriptions(catalog, topic)
+
+
 def names_records(request: pb.RedriveRequest) -> bool:
     """Returns whether the request is for particular records, so that finding none is a failure."""
     return bool(request.selection.records) or request.HasField("key")

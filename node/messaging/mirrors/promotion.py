@@ -221,7 +221,7 @@ class Promoter:
         machine = local.store.machine
         texts = [text for key, _ in machine.origins.items() for text in (key[0], key[2])]
         if (departing := machine.redrives.departing) is not None:
-            texts += departing.topic_id, departing.subscription_id
+            texts += departing.topic_id, departing.subscription_id, departing.kept_by
         translated = {}
         for text in texts:
             local_text = _ID.sub(lambda match: self._local_id(row, match[0]), text)

@@ -111,7 +111,8 @@ class Redrive(Command):
     a new operation, which covers the records stored at that moment.
 
     From machine version 30 on, `kept_by` is the id of a subscription in which the letters wait.
-    They then leave only that queue, and their records stay for the other subscriptions.
+    They then leave only that queue, and their records stay for the other subscriptions. With
+    `are_unsettled`, they are part of its backlog, and not records that it has given up.
     """
 
     operation: int
@@ -121,6 +122,7 @@ class Redrive(Command):
     topic_id: str = ""
     partition: int = 0
     kept_by: str = ""
+    are_unsettled: bool = False
 
 
 @dataclass(slots=True)

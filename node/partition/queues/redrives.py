@@ -29,7 +29,8 @@ _DEPARTED = b"redrives/departed/"
 # The core segment is a head, followed by a transfer if there is one. `_encode` lists their fields.
 _HEAD = struct.Struct("<QQQQQQQ")
 _TRANSFER = struct.Struct("<QQIIHH")
-_KEPT_BY_BYTES = struct.Struct("<H")  # from machine version 30 on, and only if there is such an id
+# From machine version 30 on, a transfer with `kept_by` adds the size of that, and `are_unsettled`.
+_KEEPER = struct.Struct("<H?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,9 @@ class DepartingLetters:
     subscription_id: str
     topic_id: str
     partition: int
-    kept_by: str = ""  # as in Redrive
+    # These two are as in Redrive.
+    kept_by: str = ""
+    are_unsettled: bool = False
 
 
 class Redrives:
@@ -90,6 +93,7 @@ class Redrives:
                     command.topic_id,
                     command.partition,
                     command.kept_by,
+                    command.are_unsettled,
                 )
                 self._next_number += bits.bit_count()
             elif not command.kept_by:  # Letters without a destination are deleted.
@@ -232,7 +236,7 @@ class Redrives:
         )
         parts = [head, transfer, bits, topic_id, subscription_id]
         if kept_by := letters.kept_by.encode():
-            parts += (_KEPT_BY_BYTES.pack(len(kept_by)), kept_by)
+            parts += (_KEEPER.pack(len(kept_by), letters.are_unsettled), kept_by)
         return b"".join(parts)
 
     def _decode(self, data: bytes) -> None:
@@ -253,7 +257,8 @@ class Redrives:
             bits = int.from_bytes(reader.take(bits_size), "little")
             topic_id = reader.text(topic_size)
             subscription_id = reader.text(id_size)
-            kept_by = "" if reader.is_at_end else reader.text(*reader.numbers(_KEPT_BY_BYTES))
+            keeper_size, are_unsettled = (0, 0) if reader.is_at_end else reader.numbers(_KEEPER)
+            keeper = reader.text(keeper_size), bool(are_unsettled)
             self.departing = DepartingLetters(
-                number, base_offset, bits, subscription_id, topic_id, partition, kept_by
+                number, base_offset, bits, subscription_id, topic_id, partition, *keeper
             )

@@ -106,3 +106,23 @@ async def test_a_seek_says_what_it_skips(console, client):
     await expect(console.dialog).to_contain_text("it skips 3 messages")
     await console.submit("Skip")
     await console.shows("Moved audit in 2 partitions")
+
+
+async def test_discarding_all_dead_letters_counts_those_that_a_search_hides(console, client):
+    for name in ("tasks", "failed"):
+        await client.admin.create_topic(name)
+    await client.admin.create_subscription(
+        "tasks", "work", kind="queue", dead_letter_topic="failed"
+    )
+    for number in range(6):
+        await client.send("tasks", b"task %d" % number)
+        (pulled,) = await client.pull("tasks", "work", wait_ms=5_000)
+        await client.settle([pulled.receipt], "dead_letter", reason="broken")
+    await console.open("dead-letters/failed")
+    await expect(console.row("Reasons", "broken")).to_contain_text("6")
+    await console.follow("broken")
+    await console.main.get_by_label("Search dead letters").fill("task 3")
+    await console.press("Discard all")
+    await expect(console.dialog).to_contain_text("it deletes 6 messages")
+    await console.submit("Discard", {"Type work to confirm": "work"})
+    await console.shows("Discarded 6 dead letters")

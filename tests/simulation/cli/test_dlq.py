@@ -5,8 +5,11 @@ import asyncio
 import click
 import pytest
 
+from node.cli.framework import impacts
 from node.cli.messages import dlq
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.admin_pb2 import RedriveRequest
+from quorumq.v1.policies_pb2 import PolicyImpact
 from tests.conformance.delivery_backends import with_backend
 from tests.simulation.admin.test_routed_letter_monitoring import trace
 from tests.simulation.api.adapters import ANYONE, api_of, stored, with_api
@@ -106,8 +109,13 @@ def test_only_the_queues_of_a_retry_cycle_cause_a_warning(capsys):
     ("discard", "is_delayed", "is_terminal", "question"),
     [
         (False, True, True, "Redrive dead letters of work, which may be live messages?"),
-        (True, True, True, "Delete dead letters of work, which may be live messages?"),
-        (True, False, True, "Delete dead letters of work?"),
+        (
+            True,
+            True,
+            True,
+            "This deletes no messages. Delete dead letters of work, which may be live messages?",
+        ),
+        (True, False, True, "This deletes no messages. Delete dead letters of work?"),
         (False, False, True, None),
         (False, True, False, None),
     ],
@@ -117,5 +125,6 @@ def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     monkeypatch.setattr(dlq.session, "run", lambda *_: is_delayed)
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
-    dlq._confirm_move("work", discard=discard, yes=False)
+    monkeypatch.setattr(impacts, "run", lambda _work: PolicyImpact())
+    dlq._confirm_move(RedriveRequest(discard=discard), "work", yes=False)
     assert asked == ([question] if question else [])

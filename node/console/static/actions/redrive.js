@@ -7,6 +7,7 @@ import { readable } from "../lib/names.js";
 import { failureOf } from "../lib/records.js";
 import { navigate, setParams, traceHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
+import { confirmRemoval } from "./impact.js";
 import { withProgress } from "./nodes.js";
 
 const WAIT_MS = 4000;
@@ -55,28 +56,27 @@ function wording(discard, what, { source_topic, source_subscription }) {
 export function redriveGroup(dead_letter_topic, group, discard) {
   const { source_topic, source_subscription, reason } = group;
   const words = wording(discard, "all dead letters with this reason", group);
+  const explanation = html`<code>${reason}</code><br /><br />${words.explanation} A search does not limit this.`;
+  const selection = { dead_letter_topic, reason };
+  const redrive = { source_topic, source_subscription, discard, selection };
+  if (discard) {
+    const confirmName = subscriptionName(source_topic, source_subscription);
+    const remove = (/** @type {string} */ consent) => run({ ...redrive, consent });
+    confirmRemoval({ redrive }, { ...words, explanation, confirmName }, remove);
+    return;
+  }
   openForm({
     ...words,
-    explanation: html`<code>${reason}</code><br /><br />${words.explanation}`,
-    fields: discard
-      ? []
-      : [
-          {
-            name: "records_per_s_max",
-            label: "Records per second",
-            type: "integer",
-            placeholder: "No limit",
-          },
-        ],
-    confirmName: discard ? subscriptionName(source_topic, source_subscription) : undefined,
-    run: (values) =>
-      run({
-        ...values,
-        source_topic,
-        source_subscription,
-        discard,
-        selection: { dead_letter_topic, reason },
-      }),
+    explanation,
+    fields: [
+      {
+        name: "records_per_s_max",
+        label: "Records per second",
+        type: "integer",
+        placeholder: "No limit",
+      },
+    ],
+    run: (values) => run({ ...values, ...redrive }),
   });
 }
 

@@ -97,7 +97,10 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const mayChange = can("ADMIN", topic, name);
   /** @param {Api.BrowsedRecord} record */
   const letterActions = (record) => [
-    button("Redrive", () => redriveKept(topic, name, record), { kind: "small", allowed: mayChange }),
+    button("Redrive", () => redriveKept(topic, name, record), {
+      kind: "small",
+      allowed: mayChange,
+    }),
     button("Discard", () => redriveKept(topic, name, record, true), {
       kind: "small destructive",
       allowed: mayChange,
