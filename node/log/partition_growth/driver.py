@@ -81,9 +81,17 @@ class GrowthDriver:
         # A partition that cannot be fenced would keep the producers of all others waiting.
         # Epoch 0 fences nothing, and only checks that every partition answers.
         await self._fence_all(topic, 0, deadline)
-        await self.access.command(
-            lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline
-        )
+        try:
+            await self.access.command(
+                lambda: self._begin_command(self._current(topic), partitions), c.Done, deadline
+            )
+        except RequestRefused as refused:
+            if refused.reason != "BAD_REQUEST":
+                raise
+            # If another growth has ended meanwhile, the assignment was too long. `grow` retries.
+            await self.access.current(deadline)
+            if self._current(topic).partitions == topic.partitions:
+                raise
 
     def _current(self, topic: Topic) -> Topic:
         if (current := self.access.catalog.topic(topic.number)) is None:

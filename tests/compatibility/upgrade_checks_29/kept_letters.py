@@ -11,6 +11,7 @@ async def check(cluster, client):
     await routing.declare_queue("kept.plain")
     await routing.declare_queue("kept.routed", dead_letter_exchange="kept")
     yield
+    yield  # Letters are kept only once all nodes are upgraded.
 
     async def until_kept(name, count):
         async def has_other_count():

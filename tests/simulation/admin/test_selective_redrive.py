@@ -58,9 +58,9 @@ async def test_only_the_selected_positions_are_redriven_and_only_once(s):
     await s.send(*(b"%d" % n for n in range(6)), partition=1)
     await s.give_up(["no"] * 6)
     records = [(1, 4), (1, 1), (1, 4), (1, 2**50), (0, 3)]
-    for moved in (2, 0):
+    for outcome in (OperationState.SUCCEEDED, 2), (OperationState.FAILED, 0):
         operation = await s.redrive(records=records)
-        assert (operation.state, operation.steps_done) == (OperationState.SUCCEEDED, moved)
+        assert (operation.state, operation.steps_done) == outcome
     assert [one.record.key for one in await s.client.pull("jobs", "q", 10)] == [b"1", b"4"]
     assert (await s.redrive(records=[(1, 0)], reason="other")).steps_done == 0
     assert await groups(s) == [("q", "no", 4)]

@@ -109,7 +109,9 @@ async def operate(cluster: SimCluster, random: Random, what: str) -> None:
     offset = random.randrange(local.store.machine.next_offset + 1) if local is not None else 0
     if what == "seek":
         start = pb.StartPosition(offset=offset)
-        await ask(cluster, 1, methods.SEEK, admin.SeekRequest(**name, start=start))
+        await ask(
+            cluster, 1, methods.SEEK, admin.SeekRequest(**name, start=start, allow_data_loss=True)
+        )
     elif what == "purge":
         await ask(cluster, 1, methods.PURGE, admin.PurgeRequest(**name))
     elif what == "cancel":
@@ -131,7 +133,7 @@ async def operate(cluster: SimCluster, random: Random, what: str) -> None:
     elif what == "alter":
         config = settings(random)
         alter = admin.AlterSubscriptionRequest(
-            topic="t", name="q", config=admin.SubscriptionConfig(**config)
+            topic="t", name="q", config=admin.SubscriptionConfig(**config), allow_data_loss=True
         )
         alter.update_mask.paths.extend(config)
         await ask(cluster, 1, methods.ALTER_SUBSCRIPTION, alter)

@@ -51,7 +51,7 @@ async def test_a_seek_by_time_into_a_compacted_partition_waits_and_the_trace_say
 ):
     await create(cluster, 1, compaction=True)
     await produce(cluster, values(0))
-    await grow(cluster, 2)
+    await grow(cluster, 2, allow_data_loss=True)
     await produce(cluster, values(1, 2), partition=1)
     await asyncio.sleep(12)
     await subscribe(cluster, "s", kind, **config)

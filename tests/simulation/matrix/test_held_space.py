@@ -236,8 +236,8 @@ async def leave_dead_letters(operator):
     settings = {"dead_letter_topic": "dead", "failed_attempts_max": 1}
     await client.admin.create_subscription("jobs", "work", kind="queue", **settings)
     await operator.send("jobs")
-    while await client.pull("jobs", "work", 3, lease_ms=1_000, wait_ms=500):
-        pass
+    while pulled := await client.pull("jobs", "work", 3, wait_ms=500):
+        await client.settle([one.receipt for one in pulled], "dead_letter")
     await until_stored(operator.cluster, "jobs", 0)
 
 

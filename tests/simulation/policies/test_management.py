@@ -131,16 +131,16 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
     await queue.publish(*numbers(70))
     await queue.get(10)
     impact = await impact_of(cluster, "^ord", message_ttl_ms=30_000, length_max=50)
-    assert (impact.changed_queues, impact.deleted_messages, impact.may_delete_data) == (1, 50, True)
+    assert (impact.changed_queues, impact.deleted_messages, impact.may_delete_data) == (1, 40, True)
     (resource,) = impact.resources
     assert (resource.queue, resource.settings) == ("orders", ["length_max", "message_ttl_ms"])
     assert resource.deleted_bytes > 0
-    assert resource.is_upper_bound  # The ten that are leased expire only if they return.
+    assert resource.held_messages == 10  # The ten that are leased expire only if they return.
 
     assert not (await impact_of(cluster, length_max=0, overflow=REJECT)).may_delete_data
     await bind(cluster, "amq.fanout", "other")
     impact = await impact_of(cluster, "^ord", length_max=50, dead_letter_exchange="amq.fanout")
-    assert (impact.dead_lettered_messages, impact.may_delete_data) == (50, False)
+    assert (impact.dead_lettered_messages, impact.may_delete_data) == (40, False)
     impact = await impact_of(cluster, length_max=50, dead_letter_exchange="missing")
     assert impact.may_delete_data
     assert "exchange 'missing' does not exist" in impact.warnings[0]

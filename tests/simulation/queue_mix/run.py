@@ -143,7 +143,9 @@ class _Run:
             "single_active_consumer": self._random.random() < 0.3,
         }
         config = admin.SubscriptionConfig(**changes)
-        request = admin.AlterSubscriptionRequest(topic="t", name="q", config=config)
+        request = admin.AlterSubscriptionRequest(
+            topic="t", name="q", config=config, allow_data_loss=True
+        )
         request.update_mask.paths.extend(changes)
         node_id = leading_node(self._cluster).node_id
         await ask(self._cluster, node_id, methods.ALTER_SUBSCRIPTION, request)

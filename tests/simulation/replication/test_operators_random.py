@@ -222,7 +222,9 @@ class Run:
         name, since_ms = self.drawn(), self.now_ms
         offset = self.random.randrange(1 + len(self.places) // 4)
         start: Any = self.random.choice(["earliest", offset])
-        await self._owe(name, await self.admin.seek("t", name, start), since_ms)
+        await self._owe(
+            name, await self.admin.seek("t", name, start, allow_data_loss=True), since_ms
+        )
 
     async def purge(self) -> None:
         await self.admin.purge("t", self.drawn())
@@ -284,7 +286,7 @@ class Run:
     async def alter(self) -> None:
         name = self.random.choice(["shared", "by_key"])
         self.subscriptions[name].config.update(config := self._config())
-        await self.admin.alter_subscription("t", name, **config)
+        await self.admin.alter_subscription("t", name, allow_data_loss=True, **config)
 
     async def redrive(self) -> None:
         await self.admin.redrive("dead")
