@@ -289,3 +289,22 @@ async def test_a_selector_leaves_other_records_and_does_not_wait_for_them(
     refused = await quorumq(cluster, *consume, "--selector", "a != 1")
     assert refused.code != failures.OK
     assert "at character 3" in refused.err
+
+
+async def test_failed_records_are_kept_for_the_dlq_commands(
+    cluster: LocalCluster, topic: str
+) -> None:
+    await make_queue(cluster, topic, lines=b"a=1\nb=2\nc=3\nd=9\n")
+    consume = ("consume", topic, "q", "--exec", "exit $(cat)", "--discard-on", "9", "--count", "4")
+    assert (await quorumq(cluster, *consume)).code == failures.OK
+    listed = (await quorumq(cluster, "-o", "json", "dlq", "list", topic)).json
+    assert [(one["value"], one["reason"]) for one in listed] == [
+        (code, f"exit code {code}") for code in "123"
+    ]
+    assert "exit code 2" in (await quorumq(cluster, "dlq", "summary", topic)).out
+    purge = ("dlq", "purge", topic, "--reason", "code 2", "--yes")
+    assert (await quorumq(cluster, *purge)).code == failures.OK
+    assert (await quorumq(cluster, "dlq", "redrive", topic)).code == failures.OK
+    assert (
+        await quorumq(cluster, "consume", topic, "q", "--value", "--count", "2")
+    ).out == "1\n3\n"

@@ -287,7 +287,7 @@ async def test_a_delay_queue_waits_until_its_target_exists_here(old, new, name):
     route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"work-{name[1:]}"}
     fill(old, name, numbered(5), **route, **{"x-message-ttl": 600_000})
     await create(new, old, "amqp", name)
-    await drains.problem(new.client, name, "dead letters would be discarded")
+    await drains.problem(new.client, name, "dead letters could not leave their queue")
     assert await drains.length(old.client, name) == 5
     fill(new, route["x-dead-letter-routing-key"], [])
     await drains.reaches(new.client, name, 5)

@@ -24,6 +24,7 @@ from node.delivery.dead_letters.transit import DestinationKey, Transit
 from node.partition.offset_bits import first_bit
 from node.partition.queues.tables import DeadLetterTable
 from node.partition.queues.update import LetterCopies
+from node.store.metadata.policies.subjects import owning_queue
 from node.store.metadata.topics.model import SubscriptionKind
 
 _STORED = ""  # in place of the path of a queue that has its copy
@@ -68,12 +69,24 @@ class OwedCopies:
                     destination.inherited |= bits
 
     def unrecorded(self) -> int:
-        """Returns the letters with a destination that the log does not have yet."""
+        """Returns the letters whose destinations the log must have before they are sent.
+
+        That is needless for a single queue whose topic ends with it. If it is deleted, the letter
+        has no copy anywhere, and waits for a route like a new one.
+        """
         known = self._recorded_by_queue()
         letters = 0
         for queue, _, destination in self._destinations():
-            letters |= destination.bits & ~known[queue.name]
+            if len(self._plan.destinations) > 1 or not self._has_own_topic(destination):
+                letters |= destination.bits & ~known[queue.name]
         return letters
+
+    def _has_own_topic(self, destination: Destination) -> bool:
+        catalog = self._plan.catalog
+        topic = destination.topic
+        if topic is None or len(catalog.subscriptions_of(topic.number)) > 1:
+            return False
+        return bool(owning_queue(catalog, topic))
 
     def _recorded_by_queue(self) -> defaultdict[str, int]:
         known = defaultdict[str, int](int)

@@ -13,6 +13,11 @@ async def check(cluster, client):
     yield
     yield  # Letters are kept only once all nodes are upgraded.
 
+    for name in "kept.plain", "kept.routed":  # The older nodes could not keep them.
+        await reject(client, name, JOBS[10:15])
+        await until_settled(client, name)
+    yield
+
     async def until_kept(name, count):
         async def has_other_count():
             return (await routing.get_queue(name)).account.kept_dead_letters != count

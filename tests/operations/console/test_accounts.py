@@ -74,6 +74,22 @@ async def test_waiting_dead_letters_are_explained_and_discarded(cluster, console
     assert (await routing.get_queue("jobs")).account.removed == 3
 
 
+async def test_kept_dead_letters_are_listed_and_redriven(console, client):
+    await client.routing.declare_queue("invoices")
+    await client.send("invoices", b"bad job")
+    (pulled,) = await client.pull("invoices", "queue", 1, wait_ms=5_000)
+    await client.settle([pulled.receipt], "dead_letter", reason="no such customer")
+    await console.open("queues")
+    await console.follow("invoices")
+    await console.shows("1 dead letter cannot leave")
+    await console.follow("Show dead letters")
+    await console.shows("no such customer")
+    await console.press("Redrive")
+    await console.submit("Redrive", {})
+    await console.shows("Redrove 1 dead letter")
+    assert (await client.routing.get_queue("invoices")).ready_messages == 1
+
+
 async def test_a_full_disk_names_the_queue_to_purge(cluster, console, client):
     await client.routing.declare_queue("abandoned")
     await client.send("abandoned", os.urandom(512 << 10))

@@ -12,7 +12,7 @@ from tests.accounts import terms
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.letters import REJECT
+from tests.simulation.api.letters import AT_MOST_ONCE, REJECT
 from tests.simulation.backup.harness import with_backups
 from tests.simulation.damage import instance_keys
 from tests.simulation.matrix import creators, senders
@@ -44,7 +44,7 @@ async def traced(cluster, topic, offset):
 @pytest.mark.longer
 @with_api(nodes=1)
 async def test_each_cause_is_counted_and_traced(cluster):
-    queue = await declared(cluster, length_max=10, delivery_limit=0)
+    queue = await declared(cluster, length_max=10, delivery_limit=0, **AT_MOST_ONCE)
     await queue.publish(b"brief", ttl_ms=100)
     await asyncio.sleep(1)
     await queue.publish(*numbers(12))
@@ -74,8 +74,9 @@ async def test_each_cause_is_counted_and_traced(cluster):
 
 
 @with_api(nodes=1)
-async def test_a_dead_letter_without_a_route_or_room_is_a_removal(cluster):
-    queue = await declared(cluster, dead_letter_exchange="", dead_letter_routing_key="dead")
+async def test_a_dropped_dead_letter_is_a_removal(cluster):
+    route = {"dead_letter_exchange": "", "dead_letter_routing_key": "dead"}
+    queue = await declared(cluster, **route, **AT_MOST_ONCE)
     await queue.publish(b"unroutable", ttl_ms=100)
     assert await counted(queue) == dict(received=1, ttl=1)
     dead = await declared(cluster, "dead", length_max=2, **REJECT)
@@ -186,7 +187,7 @@ async def use(site, placement):
     await admin.create_subscription("t", "stream", kind="stream")
     await send(site, "t", range(9))
     await finish(site, "t", 2)
-    await finish(site, "t", 1, "dead_letter")
+    await finish(site, "t", 1, "discard")
     await admin.seek("t", "stream", 1, allow_data_loss=True)
     await asyncio.sleep(1)
     await admin.delete_records("t", {0: 4})

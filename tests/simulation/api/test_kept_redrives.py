@@ -12,6 +12,7 @@ from tests.simulation.admin_harness import ask
 from tests.simulation.api.adapters import ANYONE, with_api
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.letters import create, into, outcomes, restart
+from tests.simulation.api.secured import refused, secured
 from tests.simulation.consume.redrive_harness import ended
 
 pytestmark = pytest.mark.longer
@@ -101,3 +102,29 @@ async def test_a_redrive_survives_the_death_of_its_leader(cluster, *, seed, monk
     assert (await ended(cluster, operation)).steps_done == 40
     assert await queue.values() == numbers(40)
     assert await reasons(queue) == {}
+
+
+@secured
+async def test_kept_letters_have_the_rights_of_their_queue(world):
+    await world.topic("shop/jobs", "queue", "other")
+    owner = await world.user("owner", "admin shop/jobs queue", "consume shop/jobs queue")
+    await world.reach_all_nodes()
+    calls = world.api.admin
+
+    async def summarize(kept_by):
+        request = admin.SummarizeDeadLettersRequest(dead_letter_topic="shop/jobs", kept_by=kept_by)
+        await calls.summarize_dead_letters(request, owner())
+
+    async def redrive(kept_by):
+        request = admin.RedriveRequest(dead_letter_topic="shop/jobs", kept_by=kept_by)
+        return (await calls.redrive(request, owner())).operation
+
+    await summarize("queue")
+    request = admin.GetOperationRequest(operation_id=(await redrive("queue")).operation_id)
+    await asyncio.sleep(2)
+    operation = (await calls.get_operation(request, owner())).operation
+    assert operation.state == admin.OPERATION_STATE_SUCCEEDED
+    for call in summarize, redrive:
+        for kept_by in "other", "":
+            with refused("PERMISSION_DENIED"):
+                await call(kept_by)

@@ -12,7 +12,7 @@ from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.letters import REJECT, into
+from tests.simulation.api.letters import AT_MOST_ONCE, REJECT, into
 from tests.tiers import tiered
 
 
@@ -209,9 +209,9 @@ async def test_random_use_agrees_with_a_list(cluster, *, overflow):
 
 
 @with_api(nodes=1)
-async def test_dead_letters_without_a_route_are_discarded(cluster):
+async def test_at_most_once_discards_dead_letters_without_a_route(cluster):
     for name, config in (("a", {}), ("b", {"dead_letter_exchange": "none"}), ("c", into("none"))):
-        queue = await declared(cluster, name, **config)
+        queue = await declared(cluster, name, **config, **AT_MOST_ONCE)
         await queue.publish(b"job")
         await queue.settle(await queue.get(), dead_letter={"reason": "rejected"})
         await asyncio.sleep(1)

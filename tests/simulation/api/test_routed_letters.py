@@ -11,7 +11,17 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, receive, stored, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.letters import REJECT, bind, create, grow, hold, into, keyed, reject
+from tests.simulation.api.letters import (
+    AT_MOST_ONCE,
+    REJECT,
+    bind,
+    create,
+    grow,
+    hold,
+    into,
+    keyed,
+    reject,
+)
 from tests.simulation.old_state import upgrade
 
 
@@ -107,7 +117,7 @@ def test_letters_in_transit_during_an_upgrade_arrive_once(monkeypatch):
 @with_api(nodes=1)
 async def test_a_full_queue_takes_the_letters_that_fit(cluster):
     small = await declared(cluster, "small", length_bytes_max=4, **REJECT)
-    source = await declared(cluster, **into("small"))
+    source = await declared(cluster, **into("small"), **AT_MOST_ONCE)
     await source.publish(b"a", b"too large", b"bb", b"cc", b"d", b"e")
     await reject(source, 6)
     await asyncio.sleep(1)

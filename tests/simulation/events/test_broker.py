@@ -10,6 +10,7 @@ from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.declared import Declared, declared
+from tests.simulation.api.letters import AT_MOST_ONCE
 from tests.simulation.destinations.harness import with_destinations
 from tests.simulation.events.harness import events, history, native, why_missing
 from tests.simulation.matrix import senders
@@ -72,7 +73,9 @@ async def test_drops_name_their_limit_and_its_policy(cluster):
     await set_policy(cluster, "^(brief|log)", message_ttl_ms=9_000, retention_ms=1_000)
     capped = await declared(cluster, "capped")
     brief = await declared(cluster, "brief", message_ttl_ms=1_000)
-    lossy = await declared(cluster, "lossy", length_max=40, dead_letter_exchange="amq.direct")
+    lossy = await declared(
+        cluster, "lossy", length_max=40, dead_letter_exchange="amq.direct", **AT_MOST_ONCE
+    )
     await api.admin.create_topic(admin.CreateTopicRequest(name="log"), native())
     for count in (20, 27):
         for queue in (capped, brief, lossy, Declared(cluster, "log")):
@@ -116,7 +119,7 @@ async def test_exclusive_queues_and_capped_streams_report_their_losses(clients):
 @with_api(nodes=1)
 async def test_failed_and_rejected_messages_have_events_of_their_own(cluster):
     await set_policy(cluster, "^q", delivery_limit=1)
-    queue = await declared(cluster)
+    queue = await declared(cluster, **AT_MOST_ONCE)
     await queue.publish(*[b"job"] * 3)
     await queue.settle(await queue.get(), dead_letter={})
     for _ in range(2):

@@ -384,3 +384,19 @@ async def test_only_a_single_record_exceeds_the_bytes_of_a_fetch(scene):
     for partition in range(4):
         offsets = [one.offset for one in received if one.partition == partition]
         assert offsets == list(range(sum(map(len, batches))))
+
+
+@pytest.mark.longer
+@with_scene
+async def test_the_fifth_release_keeps_a_record_and_a_reject_does_not(scene):
+    a, _ = await scene.filled(2)
+    await a.fetch()
+    await a.acknowledge((0, 1, RELEASE, REJECT))
+    for count in range(2, 6):
+        assert await a.counts() == {0: count}
+        await a.acknowledge((0, 0, RELEASE))
+    await asyncio.sleep(1)
+    assert await a.counts() == {}
+    (queue,) = await scene.client.admin.list_subscriptions()
+    (part,) = (await scene.client.admin.describe_subscription(queue.topic, queue.name)).partitions
+    assert (part.ack_floor, part.account.kept_dead_letters, part.account.removed) == (2, 1, 1)

@@ -12,7 +12,15 @@ from quorumq.v1.routing_pb2 import PublishRequest
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import Declared, declared, numbers
-from tests.simulation.api.letters import AT_LEAST_ONCE, bind, hold, outcomes, reject, reject_new
+from tests.simulation.api.letters import (
+    AT_LEAST_ONCE,
+    AT_MOST_ONCE,
+    bind,
+    hold,
+    outcomes,
+    reject,
+    reject_new,
+)
 from tests.simulation.events.harness import events
 from tests.simulation.matrix.clients import with_every_client
 from tests.simulation.matrix.creators import Queue
@@ -60,7 +68,11 @@ async def test_letters_follow_their_additional_keys(cluster):
 
 @pytest.mark.parametrize(
     ("settings", "expected", "drops"),
-    [({}, dict(kept=3), [2]), (AT_LEAST_ONCE, dict(kept=1, waiting=2), [])],
+    [
+        (AT_MOST_ONCE, dict(kept=3), [2]),
+        ({}, dict(kept=1, waiting=2), []),
+        (AT_LEAST_ONCE, dict(kept=1, waiting=2), []),
+    ],
 )
 @with_amqp(nodes=1)
 async def test_each_exclusive_destination_answers_once(cluster, *, settings, expected, drops):

@@ -205,7 +205,8 @@ async def test_dedup_ids_apply_to_each_queue(cluster, *, requests):
 @with_amqp(nodes=1)
 async def test_dead_letters_are_grouped_too(cluster, *, requests):
     channel = await bound(cluster, d={"x-max-length": 0, "x-overflow": "reject-publish"})
-    await channel.declare("late", {"x-message-ttl": 1, "x-dead-letter-exchange": "amq.fanout"})
+    dropping = {"x-dead-letter-exchange": "amq.fanout", "x-dead-letter-strategy": "at-most-once"}
+    await channel.declare("late", {"x-message-ttl": 1, **dropping})
     await send(channel, "late")
     counters = cluster.brokers()[0].counters
     await cluster.until(lambda: counters.lost_dead_letters == 1, "the refused letter")

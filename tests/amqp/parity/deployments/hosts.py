@@ -94,8 +94,10 @@ class QuorumqHost:
         counts = {}
         for queue in self._client.routing.list_queues(namespace=self.name, with_counts=True):
             assert not queue.account.unaccounted, queue
+            if queue.account.kept_dead_letters:  # RabbitMQ has dropped them, so none may move on.
+                self._client.admin.discard_waiting_dead_letters(queue.topic, queue.subscription)
             held = queue.unacknowledged_messages
-            dead_letters = max(queue.account.in_flight - held, 0)
+            dead_letters = max(queue.account.in_flight - held - queue.account.kept_dead_letters, 0)
             counts[queue.name] = Count(queue.ready_messages, held, dead_letters)
         return counts
 
