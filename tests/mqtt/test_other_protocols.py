@@ -43,7 +43,9 @@ async def test_kafka_clients_read_and_reach_devices_through_one_mapping(
     await asyncio.to_thread(talk)
     assert f"topic {name}" in (await quorumq(cluster, "mqtt", "mappings")).out
     for code in (failures.OK, failures.NOT_FOUND):
-        assert (await quorumq(cluster, "mqtt", "unmap", f"{name}/#", "--topic", name)).code == code
+        assert (
+            await quorumq(cluster, "mqtt", "unmap", f"{name}/#", "--topic", name, "--yes")
+        ).code == code
 
 
 async def test_amqp_clients_read_and_reach_devices_through_one_mapping(

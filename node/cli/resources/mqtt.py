@@ -9,16 +9,20 @@ from typing import Any
 import click
 
 from node.cli.completion import complete_exchange, complete_topic
+from node.cli.definitions.contents import contents
 from node.cli.framework import failures, numbers, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import confirm_removal
+from node.cli.framework.impacts import confirm_alteration, confirm_removal
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
 from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
-from quorumq import methods
+from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.v1.provisioning_pb2 import Resource
+from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 _PREVIEW_BYTES = 60
 _SESSION_COLUMNS = (
@@ -167,9 +171,12 @@ def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
     "--qos", type=click.IntRange(0, 2), default=1, help="QoS of outgoing messages. Default: 1."
 )
 @option.flag("--kafka-key-hash", help="Choose partitions as Kafka's Java client does.")
-def set_mapping(topic_filter: str, **given: Any) -> None:
+@yes_option
+def set_mapping(topic_filter: str, yes: bool, **given: Any) -> None:
     """Connect the MQTT topics that FILTER matches to a topic or an exchange."""
     _check_target(given)
+    if given["direction"] == "in":
+        _confirm_unsent(topic_filter, given, yes=yes)
     mapping = change(lambda client: client.mqtt.set_mapping(topic_filter, **given))
     output = current_output()
     row = _mapping_row(mapping)
@@ -181,9 +188,14 @@ def set_mapping(topic_filter: str, **given: Any) -> None:
 @_filter_argument
 @_target
 @_if_exists_option
-def delete_mapping(topic_filter: str, if_exists: bool, **given: Any) -> None:
-    """Delete a mapping. The messages that have crossed it stay."""
+@yes_option
+def delete_mapping(topic_filter: str, if_exists: bool, yes: bool, **given: Any) -> None:
+    """Delete a mapping. The messages that have crossed it stay.
+
+    If some still wait to go out to clients, it asks first, and a script needs --yes.
+    """
     _check_target(given)
+    _confirm_unsent(topic_filter, given, yes=yes)
     existed = change(lambda client: client.mqtt.delete_mapping(topic_filter, **given))
     if not existed and not if_exists:
         text = f"{topic_filter!r} is not mapped to {given['topic'] or given['exchange']}"
@@ -197,6 +209,26 @@ def list_mappings(namespace: str | None) -> None:
     """List the mappings."""
     found = run(lambda client: client.mqtt.list_mappings(namespace=namespace))
     current_output().messages(found, _MAPPING_COLUMNS, _mapping_row)
+
+
+def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> None:
+    """Asks before a mapping stops sending to clients, if records still wait for that."""
+    topic = given["topic"] or ""
+    if topic and "/" not in topic:
+        topic = f"{given['namespace'] or 'default'}/{topic}"
+    namespace = topic.partition("/")[0] or given["namespace"] or "default"
+
+    async def estimate(client: Client) -> PolicyImpact:
+        mappings = await client.mqtt.list_mappings(namespace=namespace)
+        outboxes = [
+            Resource(topic=one.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
+            for one in mappings
+            if one.outbound_topic and one.topic_filter == topic_filter
+            if (one.topic, one.exchange) == (topic, given["exchange"] or "")
+        ]
+        return await contents(client, *outboxes)
+
+    confirm_alteration(yes, estimate)
 
 
 def _check_target(given: dict[str, Any]) -> None:

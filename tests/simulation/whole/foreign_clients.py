@@ -114,7 +114,7 @@ class KafkaClients:
 
     async def _grow(self, _client, topic, _partition):
         count = min(3, self._partitions[topic] + 1)
-        await self._source.client.admin.alter_topic(topic, partitions=count)
+        await self._source.client.admin.alter_topic(topic, partitions=count, allow_data_loss=True)
         self._partitions[topic] = count
 
     async def _drop(self, _client, topic, _partition):

@@ -15,7 +15,9 @@ async def operate(world, random):
     queue.has_grown, queue.growth_began_at = True, now()
 
     async def grow():
-        await world.client.admin.alter_topic(queue.name, partitions=queue.partitions)
+        await world.client.admin.alter_topic(
+            queue.name, partitions=queue.partitions, allow_data_loss=True
+        )
 
     # Repeating the call waits for a change whose outcome was unknown.
     world.before_drain.insert(0, grow)

@@ -71,7 +71,7 @@ async def operate(world, random):
             await world.some_time(random)
             pipeline.grown.add(topic)
             with world.tolerating(QuorumqError):
-                await world.client.admin.alter_topic(topic, partitions=3)
+                await world.client.admin.alter_topic(topic, partitions=3, allow_data_loss=True)
                 world.facts["partitions added under stream transactions"] += 1
 
 
