@@ -36,7 +36,7 @@ async def test_objects_go_with_their_records_after_an_outage_and_a_restart(scene
     scene.store.objects[foreign := f"{scene.folder}{scene.group_ids[0]}/notes.txt"] = b""
     scene.store.is_down = True
     if cause == "retention":
-        await admin.alter_topic("t", retention_ms=1_000)
+        await admin.alter_topic("t", retention_ms=1_000, allow_data_loss=True)
     else:
         await (admin.delete_records("t") if cause == "purge" else admin.delete_topic("t"))
     await scene.until(lambda: not scene.used(), "the end of the records")

@@ -112,7 +112,7 @@ async def test_searches_and_views_find_offloaded_records(cluster, client):
         (trace,) = (await admin.trace("t", key=b"%d" % number)).traces
         assert (trace.offset, trace.record.key) == (number, b"%d" % number)
     assert numbers([one async for one in admin.browse_records("t", "q")]) == list(range(40))
-    assert await admin.seek("t", "q", Time(times[17])) == {0: 17}
+    assert await admin.seek("t", "q", Time(times[17]), allow_data_loss=True) == {0: 17}
     assert numbers(await drain(client)) == list(range(17, 40))
 
 

@@ -137,7 +137,9 @@ async def test_an_upload_that_outlasts_tiering_does_not_keep_a_topic_from_being_
     await scene.create()
     await scene.send(20, key=b"k")
     await is_held.wait()
-    await scene.client.admin.alter_topic("t", reset=["local_retention_bytes"], compaction=True)
+    await scene.client.admin.alter_topic(
+        "t", reset=["local_retention_bytes"], compaction=True, allow_data_loss=True
+    )
     may_end.set()
     await asyncio.sleep(1)
     assert scene.newest()[0].machine.local_offset == 0
