@@ -89,16 +89,24 @@ def _confirmed_losses(plan: ImportPlan, *, yes: bool) -> set[ImportItem]:
     can_confirm = yes or sys.stdin.isatty()
     if not can_confirm:
         return set()
+    losses = _losses_of(plan)
+    for item, loss in losses:
+        failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
+    if losses and not yes:
+        confirm(yes, "deleting data", "Import the definitions and delete this data?")
+        if not set(_losses_of(plan)) <= set(losses):  # An answer covers only what was shown.
+            text = "nothing was changed, because the import would no longer delete what was shown"
+            raise failures.CommandFailed("OPERATION_CONFLICT", text)
+    return {item for item, _ in losses}
+
+
+def _losses_of(plan: ImportPlan) -> list[tuple[ImportItem, str]]:
     trial = ImportReport()
     importer = partial(
         TopologyImporter, plan=plan, report=trial, is_dry_run=True, allow_data_loss=True
     )
     run(lambda client: importer(client).run())
-    for item, loss in trial.losses:
-        failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
-    if trial.losses:
-        confirm(yes, "deleting data", "Import the definitions and delete this data?")
-    return {item for item, _ in trial.losses}
+    return trial.losses
 
 
 def print_report(report: ImportReport, output: Output, *, is_dry_run: bool) -> None:
