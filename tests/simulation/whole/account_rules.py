@@ -12,7 +12,7 @@ class Expectation:
     """Has the least and the most for terms of an account, which differ where an outcome is unknown.
 
     `causes` has the most messages that may have left for each cause that was asked for. `discards`
-    is the most rejections that have asked to discard their message.
+    is the most rejections that have asked to discard their message, or NEVER before an upgrade.
     """
 
     terms: dict = field(default_factory=dict)
@@ -45,7 +45,8 @@ def violations(name, account, expected, facts):
         if not least <= getattr(account, term) <= most:
             yield f"account differs in {term}", f"{name}, not {least} to {most}: {_shown(account)}"
     removed = by_cause(*account.removals)
-    if removed["delivery_limit"] or removed["rejection"] > expected.discards:
+    has_dropped = removed["delivery_limit"] and expected.discards < NEVER
+    if has_dropped or removed["rejection"] > expected.discards:
         text = f"{name} may discard {expected.discards} failed messages: {_shown(account)}"
         yield "removal that nobody chose", text
     allowed = expected.causes | {"unspecified": NEVER if account.began_late else 0}
