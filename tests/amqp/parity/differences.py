@@ -115,7 +115,7 @@ DIFFERENCES = {
             "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
     ),
-    "a full queue aborts all of it": KnownDifference(
+    "is full or refuses a message aborts all of it": KnownDifference(
         [
             *(declare(max_length=1, overflow="reject-publish"), call(1, "Tx.Select")),
             *(publish("fits"), publish("refused"), call(1, "Tx.Commit")),

@@ -126,7 +126,7 @@ def _is_rejecting_quorum_queue(queue, now):
     return (now.type_of(queue), now.setting(queue, "overflow")) == ("quorum", "reject-publish")
 
 
-@_avoids(m.Publish, "a full queue aborts all of it")
+@_avoids(m.Publish, "is full or refuses a message aborts all of it")
 def _partial_transaction(step, now):
     """Both brokers fail the commit, but RabbitMQ keeps the copies for other queues."""
     modes = {now.setting(queue, "overflow") for queue in now.possible_targets(step)}
