@@ -1,20 +1,17 @@
 """Tests an upgrade from machine version 9, with dead letters in transit."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
 
 import pika
 import pytest
 
 from node.local_cluster import LocalCluster
-from quorumq import QuorumqError, connect
+from quorumq import connect
 from quorumq.v1 import admin_pb2
-from quorumq.v1.records_pb2 import Record
+from tests.compatibility.dead_letters import JOBS, publishing, reject, until_settled
 from tests.compatibility.upgrading import SETTINGS, outdated, upgrade_all
 from tests.integration.backups import create, pull, restore, values
 from tests.integration.watching import ended, until_none
-
-JOBS = [b"job %d" % number for number in range(30)]
 
 
 async def declare(client, exchange, *queues):
@@ -24,51 +21,11 @@ async def declare(client, exchange, *queues):
         await client.routing.bind(exchange, queue=queue)
 
 
-async def reject(client, queue, bodies):
-    await client.routing.publish_many("", [Record(value=one, subject=queue) for one in bodies])
-    pulled = await pull(client, queue, "queue", len(bodies), lease_ms=60_000)
-    await client.settle([one.receipt for one in pulled], "dead_letter")
-
-
-async def until_settled(client, queue):
-    async def unsettled():
-        (row,) = (await client.admin.describe_subscription(queue, "queue")).partitions
-        return row.backlog_records + row.leased_records + row.dead_lettering_records
-
-    await until_none(unsettled)
-
-
 async def until_stored(client, topic, count):
     async def missing():
         return max(0, count - len(await values(client, topic)))
 
     await until_none(missing)
-
-
-@asynccontextmanager
-async def publishing(client, queue):
-    """Publishes batches with dedup ids until the block ends, and yields the bodies."""
-    sent, stop = [], asyncio.Event()
-
-    async def is_refused(records):
-        with suppress(QuorumqError):
-            return any(
-                one.HasField("error") for one in await client.routing.publish_many("", records)
-            )
-        return True
-
-    async def publish():
-        while not stop.is_set():
-            numbers = range(len(sent), len(sent) + 5)
-            records = [Record(value=b"%d" % n, subject=queue, dedup_id=str(n)) for n in numbers]
-            await until_none(lambda: is_refused(records))  # noqa: B023
-            sent.extend(record.value for record in records)
-            await asyncio.sleep(0.1)
-
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(publish())
-        yield sent
-        stop.set()
 
 
 def deaths_of_first(url, queue):

@@ -122,7 +122,7 @@ DIFFERENCES = {
         ],
         {"queues": ({"@q0": (1, 0)}, {"@q0": (0, 0)})},
     ),
-    "a queue that was deleted before the commit": KnownDifference(
+    "a message whose queue was deleted before the commit": KnownDifference(
         [
             *(declare(), call(1, "Tx.Select"), publish(), call(3, "Queue.Delete", queue="@q0")),
             call(1, "Tx.Commit"),

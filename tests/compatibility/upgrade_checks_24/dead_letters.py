@@ -1,6 +1,6 @@
 """Dead letters stay in transit throughout the upgrade, and then reach each destination once."""
 
-from tests.compatibility.test_dead_letter_upgrade import JOBS, publishing, reject, until_settled
+from tests.compatibility.dead_letters import JOBS, publishing, reject, until_settled
 from tests.integration.backups import pull, values
 from tests.integration.watching import until_none
 

@@ -1,6 +1,6 @@
 """Dead letters that waited before the upgrade reach a replaced queue, or can be discarded."""
 
-from tests.compatibility.test_dead_letter_upgrade import JOBS, reject, until_settled
+from tests.compatibility.dead_letters import JOBS, reject, until_settled
 from tests.integration.backups import values
 from tests.integration.watching import until_none
 

@@ -1,6 +1,6 @@
 """Queues from before the upgrade keep their dead letters, and pass them on to a later route."""
 
-from tests.compatibility.test_dead_letter_upgrade import JOBS, reject, until_settled
+from tests.compatibility.dead_letters import JOBS, reject, until_settled
 from tests.integration.backups import values
 from tests.integration.watching import until_none
 
