@@ -13,10 +13,15 @@ pytestmark = pytest.mark.longer
 JOBS = 12
 POISON = b"3"
 
+in_both_placements = pytest.mark.parametrize("is_shared", [False, True])
 
-async def named_queue(client, jobs=JOBS):
+
+async def named_queue(client, jobs=JOBS, *, is_shared=False):
     """Returns the topic and the subscription of a queue that allows two attempts."""
-    queue = (await client.routing.declare_queue("jobs", delivery_limit=1)).queue
+    declared = await client.routing.declare_queue(
+        "jobs", delivery_limit=1, prefers_shared=is_shared
+    )
+    queue = declared.queue
     async with client.producer(queue.topic) as producer:
         for number in range(jobs):
             producer.send(b"%d" % number)
@@ -44,9 +49,10 @@ async def test_a_shrinking_window_uses_no_attempts(cluster, client):
     assert set(counts) == {(1, 0)}
 
 
+@in_both_placements
 @with_client(nodes=1, until_s=600)
-async def test_an_expired_pull_blames_only_the_poisonous_record(cluster, client):
-    names = await named_queue(client)
+async def test_an_expired_pull_blames_only_the_poisonous_record(cluster, client, *, is_shared):
+    names = await named_queue(client, is_shared=is_shared)
     crashes = 0
     while pulled := await client.pull(*names, JOBS, lease_ms=1_000, wait_ms=5_000):
         if POISON in [one.record.value for one in pulled]:
@@ -56,9 +62,10 @@ async def test_an_expired_pull_blames_only_the_poisonous_record(cluster, client)
     assert ((await account(client)).acknowledged, crashes) == (JOBS - 1, 3)
 
 
+@in_both_placements
 @with_client(nodes=1, until_s=600)
-async def test_a_crash_spares_the_prefetched_records(cluster, client):
-    names = await named_queue(client)
+async def test_a_crash_spares_the_prefetched_records(cluster, client, *, is_shared):
+    names = await named_queue(client, is_shared=is_shared)
 
     async def crashes():
         consumer = await client.consumer(*names, session_timeout_ms=5_000).start()
