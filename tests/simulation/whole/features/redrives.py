@@ -1,8 +1,10 @@
-"""Redrives dead letters during the traffic, and checks that a last redrive leaves none behind."""
+"""Redrives dead letters during the traffic, and checks that a last redrive moves all that fit."""
 
 import asyncio
 from functools import partial
 
+from node.base.records.deaths import deaths_of
+from node.delivery.dead_letters.letters import letter_of
 from quorumq.errors import QuorumqError
 from quorumq.v1.admin_pb2 import OPERATION_STATE_SUCCEEDED
 from tests.simulation.whole.audit import unsettled
@@ -56,14 +58,48 @@ async def redrive_all(world, random, queue):
         return  # A full queue may refuse its dead letters.
     letters = await unsettled(world, queue)
     before = {(one.partition, one.offset) for one in letters}
+    limited = [source for source in world.layout.sources_of(queue) if source.length_max]
+    departed = {source: await _departed(world, source) for source in limited}
     operation = await _redrive(world, random, queue)
-    left = before & {(one.partition, one.offset) for one in await unsettled(world, queue)}
-    if left or operation.state != OPERATION_STATE_SUCCEEDED:
+    remaining = await unsettled(world, queue)
+    left = [one for one in remaining if (one.partition, one.offset) in before]
+    if "has reached a limit" in operation.error.message:
+        full = {one.name for one in limited if await _was_full(world, one, departed[one])}
+        is_complete = full and all(_source_of(one.record) in full for one in left)
+        world.facts["redrive stopped at a limit"] += 1
+    else:
+        is_complete = not left and operation.state == OPERATION_STATE_SUCCEEDED
+    if not is_complete:
         text = f"{len(left)} of {len(before)} remain in {queue.name}: {operation.progress}"
         world.violations.append(("incomplete redrive", f"{text} {operation.error.message}"))
     for source in world.layout.sources_of(queue):
         if source.is_ordered and source.partitions > 1 and world.ledger.origin is None:
             await _check_partitions(world, source, {one.record.value for one in letters})
+
+
+def _source_of(record):
+    """Returns the name of the queue that has last given up a dead letter."""
+    if (letter := letter_of(record)) is not None:
+        return letter.topic.removeprefix("default/")
+    return deaths_of(record).deaths[0].queue
+
+
+async def _stored(world, queue):
+    """Returns how many records the queue has ever stored."""
+    described = await world.client.admin.describe_topic(queue.name)
+    return sum(one.latest_offset for one in described.partitions)
+
+
+async def _departed(world, queue):
+    """Returns at most the number of records that have left the queue so far."""
+    return await _stored(world, queue) - len(await unsettled(world, queue))
+
+
+async def _was_full(world, queue, departed):
+    """Returns whether the queue can have reached its limit since `departed` records had left."""
+    held = await _stored(world, queue) - departed
+    # The room within a limit in bytes is estimated from stored sizes, which exceed these limits.
+    return held >= (1 if queue.limits_bytes else queue.length_max)
 
 
 async def _check_partitions(world, source, values):
