@@ -8,7 +8,7 @@ which is a name that the caller chooses.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -128,16 +128,14 @@ class TransactionApi:
         acks: Sequence[AckRequest],
         context: RequestContext,
         session: str = "",
-        returned: Container[int] = (),
     ) -> None:
         """Stores messages that `publisher` has routed and settles records, all or nothing.
 
-        `returned` has the indexes of the unroutable messages that their publisher gets back.
         A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
         if acks:
-            require_queues(one for index, one in enumerate(messages) if index not in returned)
+            require_queues(messages)
         if not (acks or session) and publisher.is_atomic(messages):
             publisher.require_rights(messages)
             (refused,) = await publisher.store(messages)

@@ -70,8 +70,8 @@ class ChannelPublishing:
         self._confirms: ConfirmSequence | None = None
         self._confirm_number = 0  # of the latest message in confirm mode
         self._transaction: TransactionBuffer | None = None
-        # The basic.return frames to send when the transaction commits, by the message's index.
-        self._returns: dict[int, bytes] = {}
+        # The basic.return frames to send when the transaction commits.
+        self._returns: list[bytes] = []
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last_parsed: tuple[bytes, bytes, PublishEnvelope | None] = b"", b"", None
 
@@ -252,13 +252,13 @@ class ChannelPublishing:
             code = ReplyCode.RESOURCE_ERROR if full.is_shared else ReplyCode.PRECONDITION_FAILED
             raise AmqpError(code, str(full)) from None
         if return_frames:
-            self._returns[len(buffer.messages) - 1] = return_frames
+            self._returns.append(return_frames)
 
     def _end_transaction(
         self, buffer: TransactionBuffer
-    ) -> tuple[list[RoutedMessage], dict[int, bytes]]:
+    ) -> tuple[list[RoutedMessage], list[bytes]]:
         """Returns the messages and the return frames, and begins the next transaction."""
-        returns, self._returns = self._returns, {}
+        returns, self._returns = self._returns, []
         return buffer.clear(), returns
 
     async def _commit(self, transaction: TransactionBuffer) -> None:
@@ -271,20 +271,16 @@ class ChannelPublishing:
         await self._commit_atomically(messages, returns)
         self._channel.send_method(m.TxCommitOk())
 
-    async def _commit_atomically(
-        self, messages: list[RoutedMessage], returns: dict[int, bytes]
-    ) -> None:
+    async def _commit_atomically(self, messages: list[RoutedMessage], returns: list[bytes]) -> None:
         consuming = self._channel.consuming
         try:
             async with consuming.committing() as acks:
                 if messages or acks:
                     publisher = await self._open_publisher()
                     context = self._channel.connection.new_context()
-                    await self._api.transactions.commit_buffered(
-                        publisher, messages, acks, context, returned=returns
-                    )
+                    await self._api.transactions.commit_buffered(publisher, messages, acks, context)
                 if returns:
-                    self._channel.send(b"".join(returns.values()))
+                    self._channel.send(b"".join(returns))
         except RequestRefused as refused:
             raise _failed_commit(refused) from None
         if (settling := consuming.settled()) is not None:

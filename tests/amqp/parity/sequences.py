@@ -8,8 +8,8 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
-`basic.get` never competes with a single active consumer, a transaction is rolled back if a
-queue was deleted during it, and its messages are mandatory.
+`basic.get` never competes with a single active consumer, and a transaction is rolled back if a
+queue was deleted during it, or if it settles messages and one of its own may find no queue.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class DrawnChannel:
     consumer: str = ""  # The queue, which is also the consumer tag.
     no_ack: bool = False
     can_commit: bool = True
+    has_settled: bool = False  # in the open transaction
+    may_miss_queue: bool = False  # likewise
     unacknowledged: list[int] = field(default_factory=list)
 
 
@@ -192,6 +194,8 @@ class StepSource:
         choice = self._random.choice
         exchange = choice(("", *_EXCHANGES)) if self._chance(0.7) else ""
         key = choice(_KEYS[:4] + _KEYS) if exchange else self._queue(1)
+        state = self._channels[channel]
+        state.may_miss_queue |= state.mode == "Tx" and (bool(exchange) or key not in self._counts)
         is_consumed = any(each.consumer for each in self._channels.values())
         step = []
         for _ in range(1 if self._has_limits and is_consumed else choice((1, 1, 2, 4))):
@@ -204,8 +208,7 @@ class StepSource:
             if self._chance(0.1):
                 properties["expiration"] = "3600000"
             fields = {"body": f"m{self._published}", "properties": properties}
-            is_mandatory = self._chance(0.5) or self._channels[channel].mode == "Tx"
-            fields |= {"exchange": exchange, "routing_key": key, "mandatory": is_mandatory}
+            fields |= {"exchange": exchange, "routing_key": key, "mandatory": self._chance(0.5)}
             step.append(call(channel, "Basic.Publish", **fields))
         if not exchange and not is_consumed and (key != "@own" or channel < 3):
             # A channel's `get` sees what it has just published.
@@ -225,6 +228,7 @@ class StepSource:
         if not state.unacknowledged and self._chance(0.97):
             return []
         tag = self._random.choice(state.unacknowledged or [999])
+        state.has_settled |= state.mode == "Tx"
         name = self._random.choice(("Ack", "Nack", "Reject"))
         fields: dict[str, Any] = {"delivery_tag": tag}
         if name != "Reject":
@@ -274,7 +278,10 @@ class StepSource:
         state = self._channels[channel]
         if state.mode != "Tx" and self._chance(0.98):
             return []
-        commits, state.can_commit = state.can_commit and self._chance(0.7), True
+        may_abort = state.has_settled and state.may_miss_queue
+        commits = state.can_commit and self._chance(0.7) and not may_abort
+        state.can_commit = True
+        state.has_settled = state.may_miss_queue = False
         return [call(channel, "Tx.Commit" if commits else "Tx.Rollback")]
 
     def _recover(self, channel: int) -> Step:

@@ -325,12 +325,15 @@ async def test_a_commit_without_a_majority_does_not_claim_an_outcome_that_it_lac
     ("exchange", "key"),
     [("", "b"), ("amq.fanout", ""), ("", "missing"), ("amq.direct", "unbound")],
 )
+@pytest.mark.parametrize("mandatory", [False, True])
 @with_amqp(nodes=1)
-async def test_a_job_stays_if_the_queue_of_its_output_is_missing(cluster, *, exchange, key):
+async def test_a_job_stays_if_the_queue_of_its_output_is_missing(
+    cluster, *, exchange, key, mandatory
+):
     channel = await with_jobs(cluster, b"job")
     await channel.call(m.QueueBind(queue="b", exchange="amq.fanout"))
     channel.ack((await channel.get("in")).delivery_tag)
-    channel.publish(key, b"output", exchange=exchange)
+    channel.publish(key, b"output", exchange=exchange, mandatory=mandatory)
     await channel.call(m.QueueDelete(queue="b"))
     with closes("channel", 406, "tx aborted"):
         await channel.call(m.TxCommit())
@@ -342,10 +345,11 @@ async def test_a_job_stays_if_the_queue_of_its_output_is_missing(cluster, *, exc
 @with_amqp(nodes=1)
 async def test_a_returned_message_a_late_reply_and_an_unheard_event_commit(cluster):
     channel = await with_jobs(cluster, b"job")
+    channel.publish("missing", b"returned", mandatory=True)
+    await channel.call(m.TxCommit())  # It acknowledges nothing.
+    assert [one.body for one in await channel.take(1, m.BasicReturn)] == [b"returned"]
     channel.ack((await channel.get("in")).delivery_tag)
     channel.publish("amq.gen-requester", b"reply")
-    channel.publish("missing", b"returned", mandatory=True)
     channel.publish("event", exchange="amq.topic")
     await channel.call(m.TxCommit())
-    assert [one.body for one in await channel.take(1, m.BasicReturn)] == [b"returned"]
     assert (await (await cluster.channel()).declare("in")).message_count == 0
