@@ -220,7 +220,7 @@ def _queue_deletion(before: _Before, response: queues_pb2.DeleteQueueResponse) -
         return replace(event, resource_id="", messages=0)
     if before.target is not None and before.count is None and not response.deleted_messages:
         return event  # The reply also says 0 if the leaders are silent.
-    # The reply is more recent, but leaves out the messages that consumers hold.
+    # The reply is more recent, but for AMQP leaves out the messages that consumers hold.
     return replace(event, messages=max(event.messages, response.deleted_messages))
 
 

@@ -241,8 +241,14 @@ class NamedQueueApi:
     ) -> pb.DeleteQueueResponse:
         check = partial(require_on_queue, Action.ADMIN, context)
         key = context.queue_key(request.name, request.namespace)
-        count = await self._service.delete(key, request, context, owner=owner, check=check)
-        return pb.DeleteQueueResponse(existed=count is not None, deleted_messages=count)
+        info = await self._service.delete(key, request, context, owner=owner, check=check)
+        if info is None:
+            return pb.DeleteQueueResponse(existed=False)
+        count = info.ready_messages
+        if owner is None:  # AMQP connections get RabbitMQ's count, which has only the ready ones.
+            count += info.delayed_messages + info.unacknowledged_messages
+            count += info.account.kept_dead_letters
+        return pb.DeleteQueueResponse(existed=True, deleted_messages=count)
 
     async def _purge(
         self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext

@@ -61,8 +61,9 @@ class QueueHandle(Protocol):
         """Discards the ready messages, and returns their number. A replicated queue keeps those
         that have arrived since the preview that gave the `consent`."""
 
-    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
-        """Returns the number of ready messages, once no node routes to the queue."""
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> pb.QueueInfo | None:
+        """Returns the last counts, once no node routes to the queue. A replicated queue counts
+        its delayed messages as ready ones."""
 
     async def claim(self, call: Call) -> bool:
         """Completes an automatic deletion that is due, and returns whether the queue is left. The

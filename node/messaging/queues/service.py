@@ -166,8 +166,8 @@ class NamedQueues:
         *,
         owner: QueueOwner | None,
         check: Callable[[QueueHandle], None],
-    ) -> int | None:
-        """Returns the number of ready messages, or None if there was no such queue."""
+    ) -> pb.QueueInfo | None:
+        """Returns the queue's last counts, or None if there was no such queue."""
         queue = await self._owned(key, owner, call) if owner else None
         if queue is None:
             # This updates the node's catalog. Unlike `find`, it needs no partition.

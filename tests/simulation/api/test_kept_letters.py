@@ -61,7 +61,19 @@ async def test_a_queue_without_a_target_keeps_its_letters(cluster, *, reason):
     assert "no dead-letter target" in await wait_reason(queue)
     assert await browsed(queue) == [(b"bad", reason)]
     assert (await queue.info()).ready_messages == 0
-    assert (await delete(queue)).deleted_messages == 0
+    assert (await delete(queue)).deleted_messages == 1
+
+
+@pytest.mark.parametrize(("is_amqp", "count"), [(False, 6), (True, 3)])
+@with_api(nodes=1)
+async def test_a_deletion_counts_all_messages_except_for_amqp(cluster, *, is_amqp, count):
+    queue = await declared(cluster)
+    await fail_each(queue, [b"kept", b"kept"])
+    await queue.publish(b"held", b"a", b"b", b"c")
+    await queue.get()
+    owner = queue.api.queues.new_owner(pytest.fail) if is_amqp else None
+    request = pb.DeleteQueueRequest(name=queue.name)
+    assert (await queue.api.queues.delete_queue(request, ANYONE, owner)).deleted_messages == count
 
 
 @with_api(nodes=3)

@@ -29,7 +29,7 @@ async def test_force_purges_and_deletes_an_exclusive_queue_through_any_node(clus
         assert purged.purged_messages == 2
         await send(cluster, 1, "q", b"")
         deleted = await queues.delete_queue(pb.DeleteQueueRequest(name="q", force=True), ANYONE)
-        assert (deleted.existed, deleted.deleted_messages) == (True, 1)
+        assert (deleted.existed, deleted.deleted_messages) == (True, 2), "one is ready, one is held"
         assert receiver.cancellation == "SUBSCRIPTION_NOT_FOUND"
         assert not names_in_catalog(cluster, 2)
 

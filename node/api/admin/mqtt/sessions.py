@@ -93,14 +93,14 @@ class SessionAdmin:
         """Deletes the session's queue. If the client is connected, its node then disconnects it."""
         if (queue := await self._find(request, context)) is None:
             return pb.DeleteMqttSessionResponse(existed=False)
-        count = await self.queues.delete(
+        deleted = await self.queues.delete(
             queue.key,
             DeleteQueueRequest(name=queue.name),
             context,
             owner=None,
             check=lambda handle: require_on_queue(Action.ADMIN, context, handle),
         )
-        return pb.DeleteMqttSessionResponse(existed=count is not None)
+        return pb.DeleteMqttSessionResponse(existed=deleted is not None)
 
     async def _find(self, request: _SessionRequest, context: RequestContext) -> NamedQueue | None:
         queue = await self._declarations.current(_key(request, context), context)

@@ -223,7 +223,7 @@ class ReplicatedQueue:
         answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
         return None if answers is None else sum(answer.purged_messages for answer in answers)
 
-    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> pb.QueueInfo | None:
         """Deletes the queue. The check of the conditions and the deletion are not atomic."""
         info: pb.QueueInfo | None = self.settings()
         is_conditional = request.if_unused or request.if_empty
@@ -243,7 +243,7 @@ class ReplicatedQueue:
             else:
                 await self._services.delete_unbound(self._row, delete, call)
         await self._services.spread()
-        return None if info is None else info.ready_messages
+        return info
 
     async def claim(self, call: Call) -> bool:
         if not self._may_be_unwanted():

@@ -152,6 +152,8 @@ class QueueViews:
         backlog = leader.queue.backlog_records(machine.stable_offset)
         letters = leader.queue.dead_letter_records - leader.queue.kept_records
         info.ready_messages = backlog + held_back_records(machine) + letters
+        info.delayed_messages = 0
+        info.unacknowledged_messages = in_flight_records_of(local, leader.queue)  # or leased ahead
         return info
 
     async def _purge(

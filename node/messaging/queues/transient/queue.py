@@ -92,12 +92,12 @@ class ExclusiveQueue:
         info = await self._inspector.discard(self.target, None, Deadline.of(call))
         return None if info is None else info.ready_messages
 
-    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> pb.QueueInfo | None:
         if (info := await self._inspector.discard(self.target, request, Deadline.of(call))) is None:
             return None
         if (refusal := deletion_refusal(request, info)) is not None:
             raise refusal
-        return info.ready_messages
+        return info
 
     async def claim(self, call: Call) -> bool:
         try:
