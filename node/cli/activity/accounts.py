@@ -23,9 +23,10 @@ _RARE_TERMS = (
     ("(replayed)", "replayed"),
     ("(filtered out)", "filtered"),
 )
-DISCARD_ADVICE = (
+_DISCARD_ADVICE = (
     "`quorumq dlq list TOPIC` shows waiting dead letters, and `quorumq dlq redrive TOPIC` retries"
-    " them. `quorumq queue purge NAME --dead-letters` or `quorumq subscription purge TOPIC NAME"
+    " them, where TOPIC is the queue's own topic."
+    " `quorumq queue purge NAME --dead-letters` or `quorumq subscription purge TOPIC NAME"
     " --dead-letters` discards waiting dead letters"
 )
 _CAUSE_COLUMNS = tuple((name, name) for name in ("cause", "outcome", "messages", "last"))
@@ -78,7 +79,7 @@ def show_accounts(output: Output, accounts: Mapping[str, MessageAccount]) -> Non
                 f" because {shown(account.dead_letter_wait_reason)}."
             )
     if any(account.waiting_dead_letters for account in counted.values()):
-        print(f"{DISCARD_ADVICE}.")
+        print(f"{_DISCARD_ADVICE}.")
     if late := [name for name, account in counted.items() if account.began_late]:
         print(
             f"The counts of {', '.join(map(_shown_owner, late))} began at an upgrade or a salvage,"

@@ -14,7 +14,6 @@ import click
 from node.base.config.values import ValueRefused, parse_endpoint
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
-from node.cli.activity.accounts import DISCARD_ADVICE
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
@@ -254,7 +253,7 @@ async def dead_letter_warnings(client: Client) -> list[str]:
     for one in lacking[:_QUEUE_WARNINGS_MAX]:
         target = f"topic {one.dead_letter_topic}" if one.dead_letter_topic else "exchange"
         source = subscription_label(one.topic, one.name, one.known_as)
-        warnings.append(shown(readable(f"the dead-letter {target} of {source} does not exist")))
+        warnings.append(_with_advice(f"the dead-letter {target} of {source} does not exist", one))
     if more := len(lacking) - len(warnings):
         warnings.append(f"at least {more:,} more queues lack their dead-letter target")
     waiting = [
@@ -264,12 +263,22 @@ async def dead_letter_warnings(client: Client) -> list[str]:
     ]
     for one in waiting[:_QUEUE_WARNINGS_MAX]:
         text = f"the dead letters of {subscription_label(one.topic, one.name, one.known_as)} wait"
-        warnings.append(shown(readable(f"{text}: {one.dead_letter_wait_reason}")))
+        warnings.append(_with_advice(f"{text}: {one.dead_letter_wait_reason}", one))
     if more := len(waiting[_QUEUE_WARNINGS_MAX:]):
         warnings.append(f"the dead letters of at least {more:,} more queues wait")
-    if any(one.dead_letter_wait_reason for one in statistics.subscriptions):
-        warnings.append(DISCARD_ADVICE)
     return warnings
+
+
+def _with_advice(warning: str, queue: pb.SubscriptionStatistics) -> str:
+    """Adds the commands for the queue's waiting dead letters, if it has some."""
+    warning = shown(readable(warning))
+    if not queue.dead_letter_wait_reason:
+        return warning
+    listing = shlex.join(["quorumq", "dlq", "list", queue.topic, "--kept-by", queue.name])
+    return (
+        f"{warning}. `{shown(listing)}` lists the letters, `dlq redrive` retries them, and"
+        " `dlq purge` discards them"
+    )
 
 
 @command.command("operations")

@@ -108,6 +108,6 @@ async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluste
         )
         await client.send("fine", b"job")
         await asyncio.sleep(5)
-        *_, of_route, advice = await dead_letter_warnings(client)
+        *_, of_route = await dead_letter_warnings(client)
         assert "default/fine wait: exchange 'amq.direct' has no queue" in of_route
-        assert "--dead-letters" in advice
+        assert "`quorumq dlq list default/fine --kept-by queue`" in of_route
