@@ -97,9 +97,23 @@ async def test_a_seek_and_a_purge_say_how_many(single_node):
             code, text = await at_a_terminal(single_node, line, b"n\n")
             assert code != failures.OK
             assert "This deletes 3 messages" in text
+            refused = await run(line)
+            assert refused.code == failures.USAGE
+            assert "needs --yes. This deletes 3 messages" in refused.err
         code, text = await at_a_terminal(single_node, "queue purge counted", b"y\n")
         assert (code, "This deletes 3 messages" in text) == (failures.OK, True)
         assert (await client.routing.get_queue("counted")).account.waiting == 0
+
+
+async def test_a_deletion_with_yes_says_how_many(single_node):
+    async with library.connect(single_node.servers) as client:
+        await client.admin.create_topic("told")
+        await client.admin.create_subscription("told", "s", kind="queue")
+        await client.send("told", b"job")
+    for line in ("subscription delete told s --yes", "topic delete told --yes"):
+        deleted = await quorumq(single_node, *line.split())
+        assert (deleted.code, deleted.out) == (failures.OK, "")
+        assert "this deletes 1 message (in " in deleted.err
 
 
 async def test_a_new_selector_says_that_accepted_messages_stay(single_node):

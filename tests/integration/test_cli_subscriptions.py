@@ -71,7 +71,8 @@ async def test_a_subscription_from_its_creation_to_its_end(
     assert "settled below" in shown.out
 
     deleted = await quorumq(cluster, "subscription", "delete", topic, "q", "--yes")
-    assert (deleted.code, deleted.out, deleted.err) == (failures.OK, "", "")
+    assert (deleted.code, deleted.out) == (failures.OK, "")
+    assert "this deletes 4 messages" in deleted.err
     gone = await quorumq(cluster, "lag", topic, "q")
     assert gone.code == failures.NOT_FOUND
     assert gone.err.startswith("error: SUBSCRIPTION_NOT_FOUND: ")

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import redirect_stdout, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from typing import Any, TypedDict
 
 from node.base.impact_text import ALREADY_ACCEPTED, described_loss
 from node.base.rpc.provisioning_methods import PREVIEW_CALLS
 from node.cli.framework import failures, option
-from node.cli.framework.output import Output, as_dict, shown
+from node.cli.framework.output import Output, as_dict, shown, shown_name
 from node.cli.framework.session import (
     confirm,
     current_output,
@@ -32,6 +33,7 @@ from quorumq.errors import (
 from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1.admin_pb2 import SeekRequest
 
+_REPORT_TIMEOUT_S = 3.0  # A count must not hold up the deletion of a topic that has no leader.
 _IMPACT_COLUMNS = (
     ("queue", "queue"),
     ("topic", "topic"),
@@ -167,16 +169,41 @@ def permit_for(impact: pb.PolicyImpact, *, yes: bool) -> Permit:
 def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> bytes:
     """Asks before a deletion or purge, which is given as a field of PreviewRemovalRequest. Returns
     the request's `consent`. Raises click.Abort, click.UsageError or CommandFailed."""
-    if yes or not sys.stdin.isatty():
-        confirm(yes, doing, question)
+    if yes:
         return b""
     estimate = partial(_impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
-    impact = run(lambda client: _unless_unknown(estimate, client, FeatureNotEnabled))
+    with preparing_question(yes, doing):
+        impact = run(lambda client: _unless_unknown(estimate, client, FeatureNotEnabled))
     for text in impact.warnings:
         failures.warn(shown(text))
     loss = described_loss(impact) if impact.may_delete_data else "deletes no messages"
-    confirm(yes, doing, f"This {loss}. {question}")
+    confirm(yes, doing, question, effect=f"This {loss}")
     return impact.consent
+
+
+@contextmanager
+def preparing_question(yes: bool, doing: str) -> Iterator[None]:
+    """Surrounds the queries that precede a confirmation. If they fail in a script that lacks
+    --yes, it reports the latter, so that the exit code does not depend on the cluster."""
+    try:
+        yield
+    except failures.CommandFailed:
+        if not sys.stdin.isatty():
+            confirm(yes, doing, "")
+        raise
+
+
+def report_removal(**removal: Any) -> None:
+    """Says what a deletion with --yes removes, for a command whose result has no count."""
+
+    async def report(client: Client) -> None:
+        with suppress(QuorumqError, TimeoutError):  # The deletion reports its own failure.
+            async with asyncio.timeout(_REPORT_TIMEOUT_S):
+                impact = await _impact_of_removal(client, pb.PreviewRemovalRequest(**removal))
+            if impact.may_delete_data:
+                failures.warn(shown_name(shown(f"this {described_loss(impact)}")))
+
+    run(report)
 
 
 async def _impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -> pb.PolicyImpact:

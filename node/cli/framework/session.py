@@ -149,13 +149,15 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-def confirm(yes: bool, doing: str, question: str) -> None:
-    """Asks the user unless --yes was given. Raises click.Abort or click.UsageError."""
+def confirm(yes: bool, doing: str, question: str, *, effect: str = "") -> None:
+    """Asks the user unless --yes was given. The sentence `effect` precedes the question, or ends
+    the error if there is no terminal. Raises click.Abort or click.UsageError."""
     if yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
-        raise click.UsageError(f"{doing} without a terminal needs --yes")
-    ask(shown_name(question))
+        refusal = f"{doing} without a terminal needs --yes"
+        raise click.UsageError(f"{refusal}. {shown_name(effect)}" if effect else refusal)
+    ask(shown_name(f"{effect}. {question}" if effect else question))
 
 
 def ask(question: str) -> None:

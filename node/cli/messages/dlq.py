@@ -14,7 +14,7 @@ from node.base.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths,
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import confirm_removal
+from node.cli.framework.impacts import confirm_removal, preparing_question
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
@@ -317,10 +317,9 @@ def purge(**given: Any) -> None:
     _redrive_or_purge(discard=True, **given)
 
 
-def _confirm_move(request: pb.RedriveRequest, topic: str, *, yes: bool) -> None:
+def _confirm_move(request: pb.RedriveRequest, topic: str, *, is_delayed: bool, yes: bool) -> None:
     """A purge needs consent, which is added to the request. A redrive removes nothing, and asks
     only at a terminal, about live messages."""
-    is_delayed = session.run(lambda client: _warn_of_delays(client, topic))
     risk = ", which may be live messages" if is_delayed else ""
     if request.discard:
         question = f"Delete dead letters of {topic}{risk}?"
@@ -363,8 +362,9 @@ def _redrive_or_purge(
     records = [
         session.parse_number_pair(text, form="PARTITION:OFFSET") for text in filters["records"]
     ]
-    if discard and not sys.stdin.isatty():
-        session.confirm(yes or dry_run, _PURGING, "")  # This error must not need a connection.
+    with preparing_question(yes or dry_run or not discard, _PURGING):
+        keeper = _keeper(dead_letter_topic, filters)
+        is_delayed = session.run(lambda client: _warn_of_delays(client, dead_letter_topic))
     request = pb.RedriveRequest(
         source_topic=filters["topic"],
         source_subscription=filters["subscription"],
@@ -375,7 +375,7 @@ def _redrive_or_purge(
         dry_run=dry_run,
         discard=discard,
         subscription=filters.get("unsettled_in"),
-        kept_by=_keeper(dead_letter_topic, filters),
+        kept_by=keeper,
     )
     if destination := filters.get("destination"):
         request.destination_topic, request.destination_subscription = destination
@@ -388,7 +388,7 @@ def _redrive_or_purge(
         request.selection.CopyFrom(selection)
     else:
         request.dead_letter_topic = dead_letter_topic
-    _confirm_move(request, dead_letter_topic, yes=yes or dry_run)
+    _confirm_move(request, dead_letter_topic, is_delayed=is_delayed, yes=yes or dry_run)
 
     if dry_run:
         verb = "deleted" if discard else "redriven"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -23,6 +22,7 @@ from node.cli.framework.impacts import (
     confirm_alteration,
     confirm_removal,
     impact_of_call,
+    preparing_question,
     show_dry_run,
     warn_of_deletion,
 )
@@ -30,7 +30,7 @@ from node.cli.framework.listings import contains_option, limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import ByteSize, Milliseconds, lifetime_option
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.cli.nodes.disk_space import discard_waiting_dead_letters, warn_of_held_space
 from node.cli.resources.effective_settings import EffectiveSettings, describe_with_settings
 from node.cli.resources.list_figures import SIZE_COLUMN, ListFigures, sort_option
@@ -100,7 +100,8 @@ limit_options = options(
         "--dead-letter-exchange",
         shell_complete=complete_exchange,
         help="Exchange for rejected, expired and dropped messages; '' is the default exchange."
-        " Default: discard them.",
+        " Default: the queue keeps those that it gives up on, and discards those that expire,"
+        " overflow, or are rejected by an AMQP client.",
     ),
     click.option(
         "--dead-letter-routing-key", help="Routing key of dead letters. Default: their own."
@@ -334,9 +335,8 @@ def purge(name: str, yes: bool, dead_letters: bool, **given: Any) -> None:
 
 
 def _discard_dead_letters(name: str, namespace: str, *, yes: bool) -> int:
-    if not sys.stdin.isatty():
-        confirm(yes, "purging a queue", "")  # The usage error must not depend on a connection.
-    queue = run(lambda client: client.routing.get_queue(name, namespace=namespace))
+    with preparing_question(yes, "purging a queue"):
+        queue = run(lambda client: client.routing.get_queue(name, namespace=namespace))
     if not queue.subscription:
         raise click.UsageError("--dead-letters does not apply to exclusive queues or streams")
     return discard_waiting_dead_letters(queue.topic, queue.subscription, f"queue {name}", yes=yes)

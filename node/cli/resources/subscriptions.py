@@ -23,6 +23,7 @@ from node.cli.framework.impacts import (
     confirm_removal,
     confirm_seeks,
     impact_of_alteration,
+    report_removal,
     show_dry_run,
 )
 from node.cli.framework.labels import subscription_label
@@ -327,6 +328,8 @@ def delete(topic: str, subscription: str, yes: bool) -> None:
     question = f"Delete subscription {subscription} of {topic}?"
     doing = "deleting a subscription"
     request.consent = confirm_removal(yes, doing, question, delete_subscription=request)
+    if yes:
+        report_removal(delete_subscription=request)
 
     change(lambda client: client.admin._call(methods.DELETE_SUBSCRIPTION, request))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from functools import partial
@@ -22,6 +21,8 @@ from node.cli.framework.impacts import (
     confirm_removal,
     impact_of_alteration,
     impact_of_call,
+    preparing_question,
+    report_removal,
     show_dry_run,
 )
 from node.cli.framework.listings import contains_option, limit_option, limited
@@ -341,6 +342,8 @@ def delete(name: str, yes: bool) -> None:
     request = pb.DeleteTopicRequest(name=name)
     question = f"Delete topic {name} and all its records?"
     request.consent = confirm_removal(yes, "deleting a topic", question, delete_topic=request)
+    if yes:
+        report_removal(delete_topic=request)
 
     change(lambda client: client.admin._call(methods.DELETE_TOPIC, request))
 
@@ -362,8 +365,6 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
     """
     if before is not None and partition is None:
         raise click.UsageError("--before needs --partition: each partition has offsets of its own")
-    if not sys.stdin.isatty():
-        confirm(yes, "deleting records", "")  # The usage error must not depend on a connection.
 
     async def up_to_now(client: Client) -> pb.DeleteRecordsRequest:
         topic = await client.admin._connection.topic(name, timeout_s=client.admin._timeout_s)
@@ -378,7 +379,8 @@ def purge(name: str, partition: int | None, before: int | None, yes: bool) -> No
             request.before.add(partition=number, offset=end.offset)
         return request
 
-    request = run(up_to_now)
+    with preparing_question(yes, "deleting records"):
+        request = run(up_to_now)
     question = f"Delete records of topic {name}?"
     confirm_removal(yes, "deleting records", question, delete_records=request)
 

@@ -122,9 +122,8 @@ def test_only_the_queues_of_a_retry_cycle_cause_a_warning(capsys):
 )
 def test_confirmations(monkeypatch, discard, is_delayed, is_terminal, question):
     asked = []
-    monkeypatch.setattr(dlq.session, "run", lambda *_: is_delayed)
     monkeypatch.setattr("sys.stdin.isatty", lambda: is_terminal)
     monkeypatch.setattr(click, "confirm", lambda text, **_: asked.append(text))
     monkeypatch.setattr(impacts, "run", lambda _work: PolicyImpact())
-    dlq._confirm_move(RedriveRequest(discard=discard), "work", yes=False)
+    dlq._confirm_move(RedriveRequest(discard=discard), "work", is_delayed=is_delayed, yes=False)
     assert asked == ([question] if question else [])

@@ -12,7 +12,8 @@ from tests.conformance.delivery_backends import with_client
     ("command", "arguments"),
     [(queues.command, ["purge", "jobs"]), (subscriptions.command, ["purge", "jobs", "queue"])],
 )
-def test_the_question_has_the_count(monkeypatch, command, arguments):
+@pytest.mark.parametrize("has_terminal", [True, False])
+def test_the_question_or_the_error_has_the_count(monkeypatch, command, arguments, has_terminal):
     def run(work):
         async def scenario(_cluster, client):
             await client.routing.declare_queue("jobs")
@@ -27,6 +28,7 @@ def test_the_question_has_the_count(monkeypatch, command, arguments):
 
     monkeypatch.setattr(impacts, "run", run)
     monkeypatch.setattr(click, "confirm", decline)
-    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    with pytest.raises(click.Abort, match="This deletes 3 messages"):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: has_terminal)
+    error = click.Abort if has_terminal else click.UsageError
+    with pytest.raises(error, match="This deletes 3 messages"):
         command.main(arguments, standalone_mode=False)

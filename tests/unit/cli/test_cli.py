@@ -155,8 +155,6 @@ def test_what_is_wrong_is_said_once() -> None:
             ["cluster", "recover", "--controller"],
             "recovering the controller without a terminal needs",
         ),
-        (["subscription", "purge", "t", "s"], "purging a subscription without a terminal needs"),
-        (["subscription", "delete", "t", "s"], "deleting a subscription without a terminal needs"),
         (["lease", "list", "t", "s", "--partition", "-1"], "-1 is not in the range"),
         (["lease", "release", "t", "s"], "give leases as PARTITION:LEASE"),
         (["lease", "release", "t", "s", "17"], "'17' is not PARTITION:LEASE"),
@@ -200,10 +198,26 @@ def test_a_command_without_its_last_word_shows_what_there_is(
     assert "\nCommands:\n" in err
 
 
-def test_deleting_a_topic_without_a_terminal_must_be_meant(capsys: Output) -> None:
-    code, _, err = run(capsys, "topic", "delete", "t")
+@pytest.mark.parametrize(
+    "line",
+    [
+        "topic delete t",
+        "topic purge t",
+        "subscription delete t s",
+        "subscription purge t s",
+        "queue delete q",
+        "queue purge q --dead-letters",
+        "dlq purge t",
+    ],
+)
+def test_a_removal_without_a_terminal_must_be_meant_even_without_a_cluster(
+    capsys: Output, closed_port: int, line: str
+) -> None:
+    server = f"127.0.0.1:{closed_port}"
+    code, _, err = run(capsys, "--server", server, "--timeout", "0.1", *line.split())
     assert code == failures.USAGE
-    assert "needs --yes" in err
+    assert "without a terminal needs --yes" in err
+    assert err.count("\n") == 1
 
 
 # --- standard output ------------------------------------------------------------------------------
