@@ -14,6 +14,7 @@ from node.base.records.ingest import BatchRefused
 from node.log.compactor import pass_limits
 from node.partition.commands import Compact, EndCompaction, RecordsCompacted
 from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import BLOCK_OFFSETS, range_bits
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.topics.topic_settings import settings_of
 from node.store.replica.compaction_pass import CompactionPass
@@ -46,9 +47,9 @@ async def topic_losses(
     ends = _retention_ends(store, request, keeps_backlog=keeps_backlog)
     if cleanup.retention_consumed:
         ends["retention_consumed"] = consumed_end
-    ends = {name: end for name, end in ends.items() if machine.count_records(first, end)}
+    ends = {name: end for name, end in ends.items() if _count_trimmed(machine, first, end)}
     end = max(ends.values(), default=first)
-    losses = PartitionImpact(settings=ends, deleted_messages=machine.count_records(first, end))
+    losses = PartitionImpact(settings=ends, deleted_messages=_count_trimmed(machine, first, end))
     if ends:
         losses.deleted_bytes = max(0, store.stored_bytes(first) - store.stored_bytes(end))
 
@@ -59,6 +60,16 @@ async def topic_losses(
         count, is_exact = await _count_compacted(store, cleanup, end)
         _add_scattered(losses, store, "compaction", count, is_exact=is_exact)
     return losses
+
+
+def _count_trimmed(machine: PartitionMachine, first: int, end: int) -> int:
+    """Counts the records from `first` to `end`, except the kept dead letters, which are spared."""
+    kept_by_base = defaultdict[int, int](int)
+    for queue in machine.queues:
+        for base, bits in queue.kept_letters.offsets():
+            below_end = range_bits(0, max(0, min(end - base, BLOCK_OFFSETS)))
+            kept_by_base[base] |= (bits & below_end) >> max(0, first - base)
+    return machine.count_records(first, end) - sum(map(int.bit_count, kept_by_base.values()))
 
 
 def _retention_ends(

@@ -85,6 +85,23 @@ async def test_a_topic(cluster, client, *, before, consumed, change, expected):
     assert await stored(client) == 12 - expected
 
 
+@pytest.mark.parametrize("kept", [3, 12])
+@with_client(nodes=1, until_s=600)
+async def test_kept_dead_letters_are_no_loss_to_retention(cluster, client, *, kept):
+    await client.admin.create_topic("orders")
+    await client.admin.create_subscription("orders", "work", kind="queue")
+    await fill(cluster)
+    async with client.consumer("orders", "work") as consumer:
+        for _ in range(kept):
+            (await anext(consumer)).dead_letter()
+    await asyncio.sleep(10)
+    impact = await preview(client, retention_ms=1_000)
+    assert (impact.deleted_messages, impact.may_delete_data) == (12 - kept, kept < 12)
+    await client.admin.alter_topic("orders", retention_ms=1_000, allow_data_loss=True)
+    await asyncio.sleep(_SETTLED_S)
+    assert await stored(client) == min(kept + 1, 12), "the last batch stays behind a kept letter"
+
+
 @with_client(nodes=1, until_s=600)
 async def test_a_size_limit(cluster, client):
     await client.admin.create_topic("orders")
