@@ -1,4 +1,4 @@
-"""Keeps a producer and a queue consumer open while their topic grows and is compacted, and prints
+"""Keeps a producer and a queue consumer open while their topic grows, and prints
 what was sent, consumed and finally read. It uses the client library on the path."""
 
 import asyncio
@@ -40,11 +40,7 @@ async def main(servers: str, topic: str) -> None:
             sent.append(-1)
             await exchange()
         async with await connect(servers) as other:
-            while True:
-                kept = [int(one.value or b"") async for one in other.reader(topic, follow=False)]
-                if len(kept) <= KEYS + 1:
-                    break
-                await asyncio.sleep(0.2)
+            kept = [int(one.value or b"") async for one in other.reader(topic, follow=False)]
     print(json.dumps({"sent": sent, "consumed": consumed, "kept": kept}))
 
 

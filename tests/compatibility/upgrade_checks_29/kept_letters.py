@@ -11,7 +11,6 @@ async def check(cluster, client):
     await routing.declare_queue("kept.plain")
     await routing.declare_queue("kept.routed", dead_letter_exchange="kept")
     yield
-    yield  # Letters are kept only once all nodes are upgraded.
 
     for name in "kept.plain", "kept.routed":  # The older nodes could not keep them.
         await reject(client, name, JOBS[10:15])
