@@ -2,6 +2,8 @@
 
 from playwright.async_api import expect
 
+from tests.integration.watching import until_none
+
 MARKUP = "<b>typo</b>"
 
 
@@ -9,6 +11,11 @@ async def test_the_console_explains_a_deleted_queue_and_unroutable_keys(console,
     await client.routing.declare_queue("vanished", length_max=2)
     for key in [*["vanished"] * 5, MARKUP]:
         await client.routing.publish("", b"job", routing_key=key)
+
+    async def beyond_the_limit():
+        return (await client.routing.get_queue("vanished")).ready_messages - 2
+
+    await until_none(beyond_the_limit)
     await client.routing.delete_queue("vanished")
     console.expect_error("404.*GetQueue")
     await console.open("")
