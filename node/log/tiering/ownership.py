@@ -288,12 +288,15 @@ class StoreOwnership:
 
     def _is_renewal_due(self) -> bool:
         """A node that has written since the note last changed renews when the note is RENEW_BUSY_S
-        old. Otherwise only the controller's leader renews, at `_renew_at`."""
+        old. Otherwise only the controller's leader renews, at `_renew_at`.
+
+        The first claim does not wait, because nothing else stops a copy that has no note yet."""
         note = self._note()
         if self.refusal or note is None:
             return False
         age_s = abs(self.cluster.time.now_ms() - note.modified_at_ms) / 1000
-        if self._changed_revision == note.revision and age_s >= RENEW_BUSY_S:
+        has_written = self._changed_revision == note.revision
+        if has_written and (age_s >= RENEW_BUSY_S or not self._read_note().serial):
             return True
         leader = self.cluster.leader_of(CONTROLLER_GROUP_ID)
         return leader is not None and leader[0] == self.cluster.node_id and _now() >= self._renew_at

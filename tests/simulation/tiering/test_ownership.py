@@ -63,6 +63,26 @@ async def test_a_copy_beside_the_original_reads_and_changes_nothing(scene, *, ki
 
 
 @pytest.mark.longer
+def test_a_copy_from_before_the_first_upload_changes_nothing(monkeypatch):
+    monkeypatch.setattr(ownership, "_FIRST_RENEWAL_S", 600.0)  # as just after an election
+
+    async def scenario(scene):
+        await scene.create()
+        copy = await copy_of(scene.cluster, "files")
+        await grow(scene)
+        await asyncio.sleep(1)
+        stored = scene.stored()
+        async with beside(scene, copy) as other:
+            await other.send(30)
+            await asyncio.sleep(15)
+            assert scene.stored() == stored
+            await other.reports(ownership.SUPERSEDED)
+        assert await scene.read() == scene.sent
+
+    with_tiering.run(scenario, nodes=1)
+
+
+@pytest.mark.longer
 @with_tiering(nodes=1, remote_grace_ms=60_000)
 async def test_a_snapshot_that_cannot_be_told_from_its_idle_original_stops_both(scene):
     await fill(scene)
