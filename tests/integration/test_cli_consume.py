@@ -84,7 +84,9 @@ async def test_a_command_settles_each_record_by_its_exit_code(
     )
     consume = ("consume", topic, "q", "--exec", command, "--concurrency", "2", "--count", "5")
     ended = await quorumq(cluster, *consume)
-    assert (ended.code, ended.out, ended.err) == (failures.OK, "", "")
+    assert (ended.code, ended.out) == (failures.OK, "")
+    (warning,) = ended.err.splitlines()
+    assert "ended with 3 at 0:2, so the record becomes a dead letter" in warning
     assert sorted(log.read_text().splitlines()) == [
         "a 0 0 0",
         "b 1 75 0",

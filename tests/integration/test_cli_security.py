@@ -91,7 +91,8 @@ async def test_a_worker_with_a_context_and_one_subscription(
     consumed = await run(secured, "consume jobs work --idle 1 --exec 'env; exit 1'")
     assert "QUORUMQ_OFFSET=0" in consumed.out
     assert secret not in consumed.out
-    assert consumed.err == ""
+    (warning,) = consumed.err.splitlines()
+    assert "the record becomes a dead letter" in warning
 
     monkeypatch.setenv("_QUORUMQ_COMPLETE", "bash_complete")
     monkeypatch.setenv("COMP_CWORD", "4")
