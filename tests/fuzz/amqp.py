@@ -136,7 +136,12 @@ async def _anyone(operation: str, context: RequestContext) -> Ticket:
 def bare_server(failures: list[BaseException], **api: object) -> tuple[ProtocolServer, AmqpParts]:
     """Returns a server without a broker, which lets anyone log in."""
     callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
-    hosts = SimpleNamespace(connections_max=lambda _: None, opening=lambda *_: nullcontext())
+    hosts = SimpleNamespace(
+        is_certain=lambda _: True,
+        may_open=lambda *_: asyncio.sleep(0, True),
+        connections_max=lambda _: None,
+        opening=lambda *_: nullcontext(),
+    )
     node = ServerParts(
         config=_CONFIG,
         version="",

@@ -246,9 +246,9 @@ def test_browsing_answers_in_time_though_each_look_takes_long(
     """As it does where very many rows wait."""
     look = browsing._rows_from
 
-    async def look_slowly(queue: Queue, position: int) -> list[browsing._RowStart]:
+    async def look_slowly(queue: Queue, position: int, **options) -> list[browsing._RowStart]:
         await asyncio.sleep(0.4)
-        return await look(queue, position)
+        return await look(queue, position, **options)
 
     monkeypatch.setattr(browsing, "_rows_from", look_slowly)
 

@@ -166,16 +166,20 @@ async def test_a_recheck_sends_no_password_while_the_stamp_stays(
         callers = api_of(cluster, node_id).callers
         await callers.resume("GetSession", sessions[node_id], connection(None))
 
-    await asyncio.sleep(3 * RECHECK_S)
+    async def keep_using():
+        for _ in range(3 * RECHECK_S):
+            await asyncio.sleep(1)
+            await asyncio.gather(*map(resume, sessions))
+
+    await keep_using()
     assert account.sent == 3
     if kind == ENTRY_STAMP:
         account.stamp = f"{kind}with another telephone number"
-        await asyncio.sleep(3 * RECHECK_S)
+        await keep_using()
         assert account.sent == 6
-    await asyncio.gather(*map(resume, sessions))
     account.stamp = f"{kind}2"
     account.password = NEW.password
-    await asyncio.sleep(RECHECK_S + 3)
+    await asyncio.sleep(3 * RECHECK_S)
     for node_id in sessions:
         with pytest.raises(RequestRefused):
             await resume(node_id)

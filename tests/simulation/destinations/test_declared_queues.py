@@ -78,7 +78,10 @@ async def test_a_rejection_counts_as_a_dead_letter_only_if_it_is_kept(cluster, *
     await asyncio.sleep(3)
     for name in names:
         account = (await cluster.queue(name)).account
-        assert (account.dead_lettered, account.removed) == (1, 1), name
+        # ActiveMQ.DLQ takes only the persistent message. A replicated queue keeps the other.
+        others = (0, 1) if name == temporary else (1, 0)
+        assert account.dead_lettered == 1, name
+        assert (account.kept_dead_letters, account.removed) == others, name
     for letter in await (await jms.subscribe(DLQ)).take(3):
         assert letter.message.body == b"kept"
         assert letter.message.properties == {"dlqDeliveryFailureCause": "boom"}

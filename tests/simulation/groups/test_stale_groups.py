@@ -122,7 +122,9 @@ async def test_only_the_default_expiry_waits_until_the_records_are_gone(cluster,
     await abandon(cluster, range(2))
     await SimulatedMember(cluster, "caught-up").commit(5)
     async with await ClusterBackend(cluster).connect() as client:
-        await client.admin.alter_subscription(TOPIC, "pod-1", idle_expiry_ms=50_000)
+        await client.admin.alter_subscription(
+            TOPIC, "pod-1", idle_expiry_ms=50_000, allow_data_loss=True
+        )
         await client.admin.create_subscription(
             TOPIC, "native", kind="stream", idle_expiry_ms=EXPIRY_S * 1000
         )

@@ -55,7 +55,9 @@ async def test_a_seek_by_time_into_a_compacted_partition_waits_and_the_trace_say
     await produce(cluster, values(1, 2), partition=1)
     await asyncio.sleep(12)
     await subscribe(cluster, "s", kind, **config)
-    seek = admin.SeekRequest(topic="jobs", subscription="s", start={"time_ms": 1})
+    seek = admin.SeekRequest(
+        topic="jobs", subscription="s", start={"time_ms": 1}, allow_data_loss=True
+    )
     await api_of(cluster).admin.seek(seek, ANYONE)
     history, finishing = KeyHistory(), set()
     consumer = asyncio.ensure_future(

@@ -22,7 +22,7 @@ SIMULTANEOUS_BUDGETS = [
     ("amqp10", 0.3, 950),
     ("openwire", 0.3, 1_390),
     ("stomp", 0.3, 1_190),
-    ("mqtt", 0.3, 1_030),
+    ("mqtt", 0.3, 700),
     ("native-shared", 0.3, 480),
     ("native", 2, 640),  # Each topic has its own log.
 ]
