@@ -163,6 +163,15 @@ class BacklogIndex:
         next_at_ms = self.next_at_ms or 0
         return not 0 < next_at_ms <= now_ms
 
+    def follow_waiver(self, waived_below: int) -> bool:
+        """Returns False if the waiver may concern an indexed row, which takes a new index."""
+        if waived_below == self._waived_below:
+            return True
+        if self.suspects or any(row.history.is_suspect for row in self._queue.waiting.values()):
+            return False
+        self._waived_below = waived_below
+        return True
+
     def needs_isolation(self, row_id: int, row: Waiting) -> bool:
         return row.history.is_suspect and row_id >= self._waived_below
 

@@ -465,9 +465,9 @@ class LeaseScheduler:
             self.isolation.waive()
             self.recalls.request()
         epoch = self._current_epoch()
-        if epoch != self._epoch:
+        waived_below = self.isolation.waived_below
+        if epoch != self._epoch or not self.backlog.follow_waiver(waived_below):
             outdated = self.backlog
-            waived_below = self.isolation.waived_below
             self._epoch = epoch
             self.backlog = BacklogIndex(self._queue, self._reader, groups, waived_below)
             self.targeting.follow(self.backlog)
@@ -477,7 +477,7 @@ class LeaseScheduler:
 
     def _current_epoch(self) -> tuple[int, ...]:
         version = self._store.machine.machine_version
-        return self._queue.seeks, version, self.isolation.waived_below, self.groups.are_seen
+        return self._queue.seeks, version, self.groups.are_seen
 
     def _lease_builder(
         self, consumers: ConsumerSelector, index: int, available: int
