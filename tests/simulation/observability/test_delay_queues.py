@@ -7,7 +7,7 @@ import pytest
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.declared import declared, numbers
-from tests.simulation.api.letters import REJECT, into
+from tests.simulation.api.letters import AT_MOST_ONCE, REJECT, into
 from tests.simulation.observability.test_replica_metrics import by_subscription
 
 
@@ -49,9 +49,9 @@ async def test_every_loss_is_counted(cluster):
     await declared(cluster, "full", length_max=0, **REJECT)
     lossy = {"a": {}, "b": {"dead_letter_exchange": "none"}, "c": into("none"), "d": into("full")}
     for name, config in lossy.items():
-        queue = await declared(cluster, name, message_ttl_ms=100, **config)
+        queue = await declared(cluster, name, message_ttl_ms=100, **config, **AT_MOST_ONCE)
         await queue.publish(*numbers(2))
-    short = await declared(cluster, "short", length_max=1)
+    short = await declared(cluster, "short", length_max=1, **AT_MOST_ONCE)
     await short.publish(*numbers(2))
     await short.settle(await short.get(), dead_letter={"reason": "rejected"})
     await asyncio.sleep(2)
