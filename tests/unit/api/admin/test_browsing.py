@@ -15,6 +15,6 @@ async def test_a_record_that_is_leased_again_just_then_is_not_left_out() -> None
     p.update(returned=(1, 0, 3, 0, 0))
     (waiting,) = p.queue.waiting
     asyncio.get_running_loop().call_soon(lambda: p.update(granted=(2, 0, waiting, 0, 3)))
-    rows = await _rows_from(p.queue, 0)
+    rows = await _rows_from(p.queue, 0, only_letters=False)
     assert not p.queue.waiting, "it goes on meanwhile"
     assert sorted((place.offset, place.row.bits) for place in rows) == [(0, 0b111), (3, 0b1000)]
