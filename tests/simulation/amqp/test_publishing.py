@@ -114,7 +114,7 @@ def test_a_transaction_takes_effect_at_its_commit(monkeypatch):
         job = await channel.get("input")
         for ending, results in ((m.TxRollback(), []), (m.TxCommit(), [b"result"])):
             channel.publish("output", b"result")
-            channel.publish("none", mandatory=True)
+            channel.publish("none", exchange="amq.fanout", mandatory=True)
             channel.ack(job.delivery_tag)
             assert (await channel.count("output"), channel.events) == (0, [])
             await channel.call(ending)
