@@ -32,7 +32,9 @@ async def operate(world, random):
 
 class _Round:
     def __init__(self, world, random):
-        self.world, self.random, self.client = world, random, world.client
+        self.world = world
+        self.random = random
+        self.client = world.client
         self.name = world.name("consent").replace("#", "-")
         self.confirmed = set()  # the bodies of the messages
         self.unanswered = 0  # These may arrive at any time.
