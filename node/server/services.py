@@ -545,7 +545,10 @@ class Services:
         node_id = cluster.me.parent_id or cluster.node_id
         encryption = self._disk.encryption
         keyring = (lambda: encryption.keyring) if encryption else None
-        self._audit = AuditLog(options.audit_file, node_id, keyring)
+        self._audit = AuditLog(options.audit_file, node_id, keyring, mark=options.audit_mark)
+        if options.audit_mark is not None:
+            self._tasks.start(self._audit.mark_stalls(), name="audit mark")
+            self.warnings.register(self._audit.warnings)
         authenticator = Authenticator(
             access,
             options,
@@ -831,6 +834,7 @@ class Services:
             await self._channels.close()
             self.mqtt.sessions.stop()
             self.mqtt.retained.close()
+            await self._audit.written()
             await self._tasks.cancel_and_wait()
             self._audit.close()
         await self._barrier.stop(within_s=grace_s)

@@ -16,6 +16,7 @@ from node.local_cluster import LocalCluster
 from node.protocols.amqp10.frames import SASL_FRAME, SASL_HEADER, frame
 from node.protocols.amqp10.performatives import SaslInit, SaslOutcome
 from quorumq.v1 import security_pb2, security_pb2_grpc
+from tests.integration.watching import until_logged
 from tests.unit.protocols.test_proxies import V1, v2
 
 pytestmark = pytest.mark.longer
@@ -113,6 +114,7 @@ async def test_the_audit_log_has_the_address_of_the_client(tmp_path, secure):
                 known = audit.stat().st_size
                 async with balancer(endpoint, header) as port:
                     await getattr(clients, name)(port, forwarded)
+                await until_logged(audit, f'"{host}"', start=known)
                 entries = map(json.loads, audit.read_bytes()[known:].splitlines())
                 assert {entry["host"] for entry in entries} == {host}, name
 

@@ -11,7 +11,7 @@ from node.local_cluster import LocalCluster
 from node.protocols.http.administration import unary_methods
 from tests.integration.http_client import HttpCaller, raw_connection
 from tests.integration.test_http_api import until_calls
-from tests.integration.watching import until_none
+from tests.integration.watching import until_logged, until_none
 
 pytestmark = pytest.mark.longer
 
@@ -125,8 +125,10 @@ async def test_a_session_works_and_ends_on_every_node(secured, user):
     proxied = {"Host": "mq.example.com", "Origin": "https://mq.example.com"}
     assert (await browser.send("POST", WHO_AM_I, json={}, headers=proxied)).status == 200
     assert "Max-Age=0" in (await browser.send("DELETE", "session")).headers["Set-Cookie"]
+    logged = secured.nodes[3].log_path.stat().st_size
     for node in secured.nodes.values():
         assert (await HttpCaller(node, login.cookie).post(WHO_AM_I)).refusal == ENDED
+    await until_logged(secured.nodes[3].log_path, "the session has ended", start=logged)
     assert audit_entries(secured.nodes[3])[-1]["detail"].startswith("the session has ended")
     stale = await browser.get("session")
     assert (stale.body["principal"], "Max-Age=0" in stale.headers["Set-Cookie"]) == (None, True)

@@ -9,7 +9,7 @@ from yarl import URL
 from node.local_cluster import LocalCluster
 from tests.integration.http_client import HttpCaller
 from tests.integration.identity_provider import CLIENT_SECRET, IdentityProvider, answering
-from tests.integration.watching import until_none
+from tests.integration.watching import until_logged, until_none
 
 pytestmark = pytest.mark.longer
 
@@ -99,9 +99,11 @@ async def test_a_replayed_callback_is_refused_at_every_node(nodes, provider):
     callback = await visit_provider(nodes[1], provider)
     assert (await call_back(nodes[2], callback)).status == 200
     for node in nodes.values():
+        logged = node.log_path.stat().st_size
         replayed = await call_back(node, callback)
         assert replayed.refusal == REFUSED
         assert "Set-Cookie" not in replayed.headers
+        await until_logged(node.log_path, "no longer open", start=logged)
         assert "no longer open" in audit_entries(node)[-1]["detail"]
 
 

@@ -23,6 +23,7 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.backups import create, restore
 from tests.integration.command import quorumq
+from tests.integration.watching import until_logged
 from tests.real_nodes import cluster_fixture
 
 pytestmark = pytest.mark.longer
@@ -137,6 +138,7 @@ async def test_bad_credentials_get_the_codes_of_aws_and_are_audited(cluster, roo
     ):
         with fails(code):
             await sdk(cluster, key, **config)("list_queues")
+    await until_logged(cluster.nodes[1].log_path, "does not match")
     log = cluster.nodes[1].log_path.read_text()
     assert any(key_id in line and "does not match" in line for line in log.splitlines())
     assert secret not in log

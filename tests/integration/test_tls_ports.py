@@ -23,7 +23,7 @@ from quorumq import connect
 from quorumq.v1 import security_pb2, security_pb2_grpc
 from tests.integration.load import WITHIN_S
 from tests.integration.metrics import get, metrics
-from tests.integration.watching import until_none
+from tests.integration.watching import until_logged, until_none
 from tests.real_nodes import cluster_fixture
 
 CONNECTIONS_MAX = 20
@@ -89,13 +89,13 @@ async def test_each_connection_has_the_identity_of_its_certificate(
     expired = secured.tls.renew_client("bob", timedelta(days=-1))
     for rejected in (foreign.issue_client("alice"), expired):
         assert await whoami(secured, rejected) == "UNAVAILABLE"
-    assert "certificate has expired" in secured.nodes[1].log_path.read_text()
+    await until_logged(secured.nodes[1].log_path, "certificate has expired")
 
 
 async def test_plaintext_is_refused(secured: LocalCluster) -> None:
     node = secured.nodes[1]
     assert await whoami(secured, None, tls=False) == "UNAVAILABLE"
-    assert "on the client port failed: the other end does not use TLS" in node.log_path.read_text()
+    await until_logged(node.log_path, "on the client port failed: the other end does not use TLS")
     with socket.create_connection(address_of(node.metrics_endpoint), WITHIN_S) as probe:
         probe.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
         assert b"requires TLS" in probe.recv(1_000)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 from quorumq import Client
 from quorumq.v1 import admin_pb2
@@ -49,3 +50,12 @@ async def ended(client: Client, operation: admin_pb2.Operation) -> list[admin_pb
     """All news of it, as one who watches sees them; the last one is how it ended."""
     async with asyncio.timeout(WITHIN_S):
         return [news async for news in client.admin.watch_operation(operation.operation_id)]
+
+
+async def until_logged(path: Path, text: str, *, start: int = 0) -> None:
+    """Waits for text after the byte `start`. A node may answer before it has written its log."""
+
+    async def missing() -> list[str]:
+        return [] if text.encode() in path.read_bytes()[start:] else [text]
+
+    await until_none(missing)

@@ -211,21 +211,24 @@ class Admission:
             context = ticket.context
             outcome = "OUTCOME_UNKNOWN"
             caller = operation, context.principal, context.client_host(), request
-            # This entry remains if the node dies after the change has committed.
+            self._audit.require_room()
             self._audit.change(*caller, "STARTED")
             created = ""
             try:
+                # That entry must remain if the node dies after the change has committed.
+                await self._audit.written()
                 with AS_REFUSALS:
                     response = await observed(request, context)
                 outcome = "OK"
                 if isinstance(response, CreateTokenResponse):
                     created = response.token.token_id
-                return response
             except RequestRefused as refused:
                 outcome = refused.reason
                 raise
             finally:
                 self._audit.change(*caller, outcome, created=created)
+            await self._audit.written()
+            return response
 
         return self._call(operation, (rule, *more), audited)
 

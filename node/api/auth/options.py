@@ -10,6 +10,7 @@ from pathlib import Path
 from node.base.config import NodeConfig
 from node.base.config.settings import Settings
 from node.base.startup import EXIT_CONFIG, StartupError
+from node.store.storage.folder import AUDIT_UNWRITTEN
 
 
 class SecurityFileUnusable(StartupError):
@@ -126,6 +127,7 @@ class SecurityOptions:
     mode: AuthMode = AuthMode.DISABLED
     root_token_file: Path | None = None
     audit_file: Path | None = None
+    audit_mark: Path | None = None  # See AuditLog. A simulated node has none.
     oidc: OidcOptions | None = None
     providers: ProviderOptions = field(default_factory=ProviderOptions)
     hides_names: bool = False
@@ -164,6 +166,7 @@ class SecurityOptions:
             mode=AuthMode(config.auth_mode),
             root_token_file=config.auth_root_token_file,
             audit_file=config.audit_file,
+            audit_mark=config.data_dir / AUDIT_UNWRITTEN,
             oidc=oidc if config.oidc_issuer else None,
             providers=providers,
             hides_names=config.auth_hide_names,

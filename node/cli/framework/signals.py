@@ -6,6 +6,7 @@ process 1. The handlers here do not raise, because an import or a finalizer can 
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 
@@ -31,6 +32,11 @@ def ignore_sighup() -> None:
 
 
 def succeed_on_signal() -> None:
-    """Makes SIGTERM and SIGINT end the process at once with exit code 0, without any clean-up."""
+    """Makes SIGTERM and SIGINT end the process with exit code 0, once its log is written."""
+
+    def end(_number: int, _frame: object) -> None:
+        logging.shutdown()
+        os._exit(failures.OK)
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda _number, _frame: os._exit(failures.OK))
+        signal.signal(number, end)

@@ -23,7 +23,7 @@ from node.base.tls.terminator import TlsTerminator
 from node.protocols.http.monitoring import MonitoringPort, ScraperCheck, node_page
 from node.server.broker import Broker
 from node.server.observability import feature_metrics
-from node.server.observability.families import counter, gauge
+from node.server.observability.families import counter, dropped_lines, gauge
 from node.server.observability.health import Health
 from node.server.observability.replica_metrics import replica_metrics
 from node.server.services import Services
@@ -57,6 +57,7 @@ class NodeCollector(Collector):
         broker = self._sources.broker
         services = self._sources.services
         yield from self._node()
+        yield dropped_lines()
         yield from self._clock()
         yield from _declared(broker.counters)
         yield from _protocols(broker.counters)

@@ -7,6 +7,8 @@ from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from node.base.log_buffer import process_buffer
+
 # A single value, or one for each series. A key is the label's value, or a tuple for several labels.
 Values = float | Mapping[Any, float]
 
@@ -17,6 +19,13 @@ def gauge(name: str, meaning: str, values: Values, *labels: str) -> Metric:
 
 def counter(name: str, meaning: str, values: Values, *labels: str) -> Metric:
     return _filled(CounterMetricFamily(f"quorumq_{name}", meaning, labels=labels), values)
+
+
+def dropped_lines() -> Metric:
+    """Returns the count of this process, which may be a node, a worker or a supervisor."""
+    buffer = process_buffer()
+    meaning = "Lines that this node could not write to its log, by their kind: log or audit."
+    return counter("log_dropped_lines", meaning, buffer.dropped if buffer else {}, "kind")
 
 
 def _filled(family: GaugeMetricFamily | CounterMetricFamily, values: Values) -> Metric:

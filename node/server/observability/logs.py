@@ -2,7 +2,7 @@
 
 Messages of the standard `logging` module pass through the same processors. Every line has the time,
 level, logger and node id. Bodies and secrets are never written: bytes are replaced by their length,
-and fields with secret-like names by `***`.
+and fields with secret-like names by `***`. A thread does the writing; see log_buffer.py.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TextIO
 
 import structlog
@@ -18,9 +19,11 @@ from structlog.typing import EventDict, Processor, WrappedLogger
 
 from cluster.interfaces import StorageError
 from cluster.worker_names import name_workers
+from node.base.log_buffer import BufferedText, LogBuffer, write_all
 
 _SECRET_WORDS = ("password", "secret", "token", "authorization", "credential", "private_key")
 _TEXT_LENGTH_MAX = 2_000
+_STANDARD_ERROR = 2
 # This limits messages that differ only in their arguments. A line takes 60 us, and the elections of
 # 10,000 partitions would each write one.
 LIKE_LINES_MAX = 100
@@ -60,7 +63,7 @@ def configure(
                 exception_formatter=structlog.dev.plain_traceback,
             ),
         ]
-    handler = logging.StreamHandler(stream or sys.stderr)
+    handler = logging.StreamHandler(stream) if stream else _buffer_standard_error()
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder(), _with_worker_names],
@@ -85,6 +88,13 @@ def configure(
         wrapper_class=structlog.stdlib.BoundLogger,
         cache_logger_on_first_use=False,
     )
+
+
+def _buffer_standard_error() -> LogBuffer:
+    """Returns the handler, whose buffer also takes all else that Python writes to the stream."""
+    buffer = LogBuffer(partial(write_all, _STANDARD_ERROR))
+    sys.stderr = BufferedText(buffer)
+    return buffer
 
 
 def name_groups(place_of: Callable[[int], tuple[str, int] | None]) -> None:

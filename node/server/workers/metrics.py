@@ -16,7 +16,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from node.protocols.http.monitoring import Page, Scraper, node_page
-from node.server.observability.families import counter, gauge
+from node.server.observability.families import counter, dropped_lines, gauge
 from node.server.workers.channel import CANNOT_CHECK_SCRAPER
 from node.server.workers.process import Slot
 
@@ -118,7 +118,7 @@ class NodePages(Collector):
         )
         reported = (family for process in running for family in process.families)
         own = ProcessCollector(registry=None).collect()
-        yield from combine((ready, *reported, *self.ended(), *own))
+        yield from combine((ready, *reported, *self.ended(), *own, dropped_lines()))
         yield from worker_metrics(self.slots)
 
     async def _metrics(self) -> bytes:

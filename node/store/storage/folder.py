@@ -7,6 +7,7 @@
     durable.mark       see durability.py
     logs-before-open/  see engine.py; remains only after a failed open
     ballast            reserved space, released so that a node with a full disk can start
+    audit-unwritten    exists while audit entries wait for a stalled log; see audit.py
     salvaged/          a salvage in progress, see node/store/salvage
     spill/             see spill_files.py; emptied at every open
     standalone         see standalone.py, as for standalone.applied
@@ -75,6 +76,7 @@ PRESERVED_LOGS = "logs-before-open"
 _BALLAST = "ballast"
 SET_ASIDE = "set-aside-"
 SPILL = "spill"
+AUDIT_UNWRITTEN = "audit-unwritten"
 SALVAGED = "salvaged"
 STANDALONE = "standalone"
 APPLIED_DEFINITIONS = "standalone.applied"
@@ -553,7 +555,7 @@ def _refuse_foreign(path: Path) -> None:
     names = sorted(entry.name for entry in path.iterdir())
     if _IDENTITY in names:
         return
-    own_files = (*_OWN_FILES, SPILL, SALVAGED) if _LOCK in names else _OWN_FILES
+    own_files = (*_OWN_FILES, SPILL, SALVAGED, AUDIT_UNWRITTEN) if _LOCK in names else _OWN_FILES
     foreign = [n for n in names if n not in own_files and not n.startswith(SET_ASIDE)]
     if foreign:
         raise DataFolderUnusable(
