@@ -591,6 +591,7 @@ type MirrorPromotion struct {
 	Notes           []*MirrorNote          `protobuf:"bytes,7,rep,name=notes,proto3" json:"notes,omitempty"`
 	MachineVersion  uint32                 `protobuf:"varint,8,opt,name=machine_version,json=machineVersion,proto3" json:"machine_version,omitempty"`
 	AllowDataLoss   bool                   `protobuf:"varint,9,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent         []byte                 `protobuf:"bytes,10,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -688,6 +689,13 @@ func (x *MirrorPromotion) GetAllowDataLoss() bool {
 	return false
 }
 
+func (x *MirrorPromotion) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
+}
+
 type MirrorPlanItem struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -762,6 +770,7 @@ type CreateMirrorRequest struct {
 	Config        *MirrorConfig          `protobuf:"bytes,2,opt,name=config,proto3" json:"config,omitempty"`
 	Secrets       *MirrorSecrets         `protobuf:"bytes,3,opt,name=secrets,proto3" json:"secrets,omitempty"`
 	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,5,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -822,6 +831,13 @@ func (x *CreateMirrorRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *CreateMirrorRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type CreateMirrorResponse struct {
@@ -1085,6 +1101,7 @@ type AlterMirrorRequest struct {
 	ReplaceConflicts bool                   `protobuf:"varint,5,opt,name=replace_conflicts,json=replaceConflicts,proto3" json:"replace_conflicts,omitempty"`
 	AllowDataLoss    *bool                  `protobuf:"varint,6,opt,name=allow_data_loss,json=allowDataLoss,proto3,oneof" json:"allow_data_loss,omitempty"`
 	AllowPlaintext   *bool                  `protobuf:"varint,7,opt,name=allow_plaintext,json=allowPlaintext,proto3,oneof" json:"allow_plaintext,omitempty"`
+	Consent          []byte                 `protobuf:"bytes,8,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1166,6 +1183,13 @@ func (x *AlterMirrorRequest) GetAllowPlaintext() bool {
 		return *x.AllowPlaintext
 	}
 	return false
+}
+
+func (x *AlterMirrorRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type AlterMirrorResponse struct {
@@ -1305,6 +1329,7 @@ type PromoteMirrorRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	AllowDataLoss bool                   `protobuf:"varint,3,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,4,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1358,6 +1383,13 @@ func (x *PromoteMirrorRequest) GetAllowDataLoss() bool {
 		return x.AllowDataLoss
 	}
 	return false
+}
+
+func (x *PromoteMirrorRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type PromoteMirrorResponse struct {
@@ -1557,7 +1589,7 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"lagRecords\x12\x15\n" +
 	"\x06lag_ms\x18\x03 \x01(\x03R\x05lagMs\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\xf0\x02\n" +
+	"nextOffset\"\x8a\x03\n" +
 	"\x0fMirrorPromotion\x12\x1b\n" +
 	"\tis_forced\x18\x01 \x01(\bR\bisForced\x12\x1e\n" +
 	"\vbegan_at_ms\x18\x02 \x01(\x03R\tbeganAtMs\x12\x1e\n" +
@@ -1567,17 +1599,20 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\x05parts\x18\x06 \x03(\v2\x16.quorumq.v1.MirrorPartR\x05parts\x12,\n" +
 	"\x05notes\x18\a \x03(\v2\x16.quorumq.v1.MirrorNoteR\x05notes\x12'\n" +
 	"\x0fmachine_version\x18\b \x01(\rR\x0emachineVersion\x12&\n" +
-	"\x0fallow_data_loss\x18\t \x01(\bR\rallowDataLoss\"l\n" +
+	"\x0fallow_data_loss\x18\t \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\n" +
+	" \x01(\fR\aconsent\"l\n" +
 	"\x0eMirrorPlanItem\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06detail\x18\x03 \x01(\tR\x06detail\x12\x1a\n" +
-	"\bobstacle\x18\x04 \x01(\tR\bobstacle\"\xa9\x01\n" +
+	"\bobstacle\x18\x04 \x01(\tR\bobstacle\"\xc3\x01\n" +
 	"\x13CreateMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\x06config\x18\x02 \x01(\v2\x18.quorumq.v1.MirrorConfigR\x06config\x123\n" +
 	"\asecrets\x18\x03 \x01(\v2\x19.quorumq.v1.MirrorSecretsR\asecrets\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xdc\x01\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12\x18\n" +
+	"\aconsent\x18\x05 \x01(\fR\aconsent\"\xdc\x01\n" +
 	"\x14CreateMirrorResponse\x12*\n" +
 	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\x12.\n" +
 	"\x04plan\x18\x02 \x03(\v2\x1a.quorumq.v1.MirrorPlanItemR\x04plan\x12&\n" +
@@ -1593,7 +1628,7 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\a_impact\"\x14\n" +
 	"\x12ListMirrorsRequest\"C\n" +
 	"\x13ListMirrorsResponse\x12,\n" +
-	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\xea\x02\n" +
+	"\amirrors\x18\x01 \x03(\v2\x12.quorumq.v1.MirrorR\amirrors\"\x84\x03\n" +
 	"\x12AlterMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01\x12#\n" +
@@ -1601,7 +1636,8 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\asecrets\x18\x04 \x01(\v2\x19.quorumq.v1.MirrorSecretsR\asecrets\x12+\n" +
 	"\x11replace_conflicts\x18\x05 \x01(\bR\x10replaceConflicts\x12+\n" +
 	"\x0fallow_data_loss\x18\x06 \x01(\bH\x02R\rallowDataLoss\x88\x01\x01\x12,\n" +
-	"\x0fallow_plaintext\x18\a \x01(\bH\x03R\x0eallowPlaintext\x88\x01\x01B\t\n" +
+	"\x0fallow_plaintext\x18\a \x01(\bH\x03R\x0eallowPlaintext\x88\x01\x01\x12\x18\n" +
+	"\aconsent\x18\b \x01(\fR\aconsentB\t\n" +
 	"\a_pausedB\x0e\n" +
 	"\f_bytes_per_sB\x12\n" +
 	"\x10_allow_data_lossB\x12\n" +
@@ -1613,11 +1649,12 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"alteration\x18\x01 \x01(\v2\x1e.quorumq.v1.AlterMirrorRequestR\n" +
 	"alteration\"S\n" +
 	"\x1fPreviewMirrorAlterationResponse\x120\n" +
-	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact\"h\n" +
+	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact\"\x82\x01\n" +
 	"\x14PromoteMirrorRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12&\n" +
-	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\"C\n" +
+	"\x0fallow_data_loss\x18\x03 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\x04 \x01(\fR\aconsent\"C\n" +
 	"\x15PromoteMirrorResponse\x12*\n" +
 	"\x06mirror\x18\x01 \x01(\v2\x12.quorumq.v1.MirrorR\x06mirror\"N\n" +
 	"\x13DeleteMirrorRequest\x12\x12\n" +

@@ -851,6 +851,7 @@ type DeleteRetainedMessagesRequest struct {
 	TopicFilter   string                 `protobuf:"bytes,2,opt,name=topic_filter,json=topicFilter,proto3" json:"topic_filter,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,5,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -911,6 +912,13 @@ func (x *DeleteRetainedMessagesRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *DeleteRetainedMessagesRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
+	}
+	return nil
 }
 
 type DeleteRetainedMessagesResponse struct {
@@ -1114,6 +1122,8 @@ func (*MqttMapping_Exchange) isMqttMapping_Target() {}
 type SetMqttMappingRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Mapping       *MqttMapping           `protobuf:"bytes,1,opt,name=mapping,proto3" json:"mapping,omitempty"`
+	AllowDataLoss bool                   `protobuf:"varint,2,opt,name=allow_data_loss,json=allowDataLoss,proto3" json:"allow_data_loss,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,3,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1151,6 +1161,20 @@ func (*SetMqttMappingRequest) Descriptor() ([]byte, []int) {
 func (x *SetMqttMappingRequest) GetMapping() *MqttMapping {
 	if x != nil {
 		return x.Mapping
+	}
+	return nil
+}
+
+func (x *SetMqttMappingRequest) GetAllowDataLoss() bool {
+	if x != nil {
+		return x.AllowDataLoss
+	}
+	return false
+}
+
+func (x *SetMqttMappingRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
 	}
 	return nil
 }
@@ -1202,6 +1226,7 @@ func (x *SetMqttMappingResponse) GetMapping() *MqttMapping {
 type DeleteMqttMappingRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Mapping       *MqttMapping           `protobuf:"bytes,1,opt,name=mapping,proto3" json:"mapping,omitempty"`
+	Consent       []byte                 `protobuf:"bytes,2,opt,name=consent,proto3" json:"consent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1239,6 +1264,13 @@ func (*DeleteMqttMappingRequest) Descriptor() ([]byte, []int) {
 func (x *DeleteMqttMappingRequest) GetMapping() *MqttMapping {
 	if x != nil {
 		return x.Mapping
+	}
+	return nil
+}
+
+func (x *DeleteMqttMappingRequest) GetConsent() []byte {
+	if x != nil {
+		return x.Consent
 	}
 	return nil
 }
@@ -1480,13 +1512,14 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.quorumq.v1.RetainedMessageR\bmessages\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1f\n" +
 	"\vtotal_count\x18\x03 \x01(\x04R\n" +
-	"totalCount\"\x9c\x01\n" +
+	"totalCount\"\xb6\x01\n" +
 	"\x1dDeleteRetainedMessagesRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12!\n" +
 	"\ftopic_filter\x18\x02 \x01(\tR\vtopicFilter\x12\x1b\n" +
 	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"m\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x18\n" +
+	"\aconsent\x18\x05 \x01(\fR\aconsent\"m\n" +
 	"\x1eDeleteRetainedMessagesResponse\x12#\n" +
 	"\rdeleted_count\x18\x01 \x01(\rR\fdeletedCount\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfc\x02\n" +
@@ -1503,13 +1536,16 @@ const file_quorumq_v1_mqtt_proto_rawDesc = "" +
 	"\x0ekafka_key_hash\x18\n" +
 	" \x01(\bR\fkafkaKeyHashB\b\n" +
 	"\x06targetB\x06\n" +
-	"\x04_qos\"J\n" +
+	"\x04_qos\"\x8c\x01\n" +
 	"\x15SetMqttMappingRequest\x121\n" +
-	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\"K\n" +
+	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\x12&\n" +
+	"\x0fallow_data_loss\x18\x02 \x01(\bR\rallowDataLoss\x12\x18\n" +
+	"\aconsent\x18\x03 \x01(\fR\aconsent\"K\n" +
 	"\x16SetMqttMappingResponse\x121\n" +
-	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\"M\n" +
+	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\"g\n" +
 	"\x18DeleteMqttMappingRequest\x121\n" +
-	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\"5\n" +
+	"\amapping\x18\x01 \x01(\v2\x17.quorumq.v1.MqttMappingR\amapping\x12\x18\n" +
+	"\aconsent\x18\x02 \x01(\fR\aconsent\"5\n" +
 	"\x19DeleteMqttMappingResponse\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\"\x9a\x01\n" +
 	"\x17ListMqttMappingsRequest\x12\x1c\n" +

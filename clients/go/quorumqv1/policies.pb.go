@@ -1601,6 +1601,8 @@ type PreviewRemovalRequest struct {
 	//	*PreviewRemovalRequest_DeleteMqttSession
 	//	*PreviewRemovalRequest_CancelRecords
 	//	*PreviewRemovalRequest_Redrive
+	//	*PreviewRemovalRequest_DeleteRetainedMessages
+	//	*PreviewRemovalRequest_DeleteMqttMapping
 	Removal       isPreviewRemovalRequest_Removal `protobuf_oneof:"removal"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1742,6 +1744,24 @@ func (x *PreviewRemovalRequest) GetRedrive() *RedriveRequest {
 	return nil
 }
 
+func (x *PreviewRemovalRequest) GetDeleteRetainedMessages() *DeleteRetainedMessagesRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteRetainedMessages); ok {
+			return x.DeleteRetainedMessages
+		}
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetDeleteMqttMapping() *DeleteMqttMappingRequest {
+	if x != nil {
+		if x, ok := x.Removal.(*PreviewRemovalRequest_DeleteMqttMapping); ok {
+			return x.DeleteMqttMapping
+		}
+	}
+	return nil
+}
+
 type isPreviewRemovalRequest_Removal interface {
 	isPreviewRemovalRequest_Removal()
 }
@@ -1790,6 +1810,14 @@ type PreviewRemovalRequest_Redrive struct {
 	Redrive *RedriveRequest `protobuf:"bytes,11,opt,name=redrive,proto3,oneof"`
 }
 
+type PreviewRemovalRequest_DeleteRetainedMessages struct {
+	DeleteRetainedMessages *DeleteRetainedMessagesRequest `protobuf:"bytes,12,opt,name=delete_retained_messages,json=deleteRetainedMessages,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_DeleteMqttMapping struct {
+	DeleteMqttMapping *DeleteMqttMappingRequest `protobuf:"bytes,13,opt,name=delete_mqtt_mapping,json=deleteMqttMapping,proto3,oneof"`
+}
+
 func (*PreviewRemovalRequest_Seek) isPreviewRemovalRequest_Removal() {}
 
 func (*PreviewRemovalRequest_Purge) isPreviewRemovalRequest_Removal() {}
@@ -1811,6 +1839,10 @@ func (*PreviewRemovalRequest_DeleteMqttSession) isPreviewRemovalRequest_Removal(
 func (*PreviewRemovalRequest_CancelRecords) isPreviewRemovalRequest_Removal() {}
 
 func (*PreviewRemovalRequest_Redrive) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteRetainedMessages) isPreviewRemovalRequest_Removal() {}
+
+func (*PreviewRemovalRequest_DeleteMqttMapping) isPreviewRemovalRequest_Removal() {}
 
 type PreviewRemovalResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2018,7 +2050,7 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\n" +
 	"alteration\"M\n" +
 	"\x19PreviewAlterationResponse\x120\n" +
-	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact\"\xad\x06\n" +
+	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact\"\xec\a\n" +
 	"\x15PreviewRemovalRequest\x12-\n" +
 	"\x04seek\x18\x01 \x01(\v2\x17.quorumq.v1.SeekRequestH\x00R\x04seek\x120\n" +
 	"\x05purge\x18\x02 \x01(\v2\x18.quorumq.v1.PurgeRequestH\x00R\x05purge\x12@\n" +
@@ -2032,7 +2064,9 @@ const file_quorumq_v1_policies_proto_rawDesc = "" +
 	"\x13delete_mqtt_session\x18\t \x01(\v2$.quorumq.v1.DeleteMqttSessionRequestH\x00R\x11deleteMqttSession\x12I\n" +
 	"\x0ecancel_records\x18\n" +
 	" \x01(\v2 .quorumq.v1.CancelRecordsRequestH\x00R\rcancelRecords\x126\n" +
-	"\aredrive\x18\v \x01(\v2\x1a.quorumq.v1.RedriveRequestH\x00R\aredriveB\t\n" +
+	"\aredrive\x18\v \x01(\v2\x1a.quorumq.v1.RedriveRequestH\x00R\aredrive\x12e\n" +
+	"\x18delete_retained_messages\x18\f \x01(\v2).quorumq.v1.DeleteRetainedMessagesRequestH\x00R\x16deleteRetainedMessages\x12V\n" +
+	"\x13delete_mqtt_mapping\x18\r \x01(\v2$.quorumq.v1.DeleteMqttMappingRequestH\x00R\x11deleteMqttMappingB\t\n" +
 	"\aremoval\"J\n" +
 	"\x16PreviewRemovalResponse\x120\n" +
 	"\x06impact\x18\x01 \x01(\v2\x18.quorumq.v1.PolicyImpactR\x06impact*\xd8\x01\n" +
@@ -2080,43 +2114,45 @@ func file_quorumq_v1_policies_proto_rawDescGZIP() []byte {
 var file_quorumq_v1_policies_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_quorumq_v1_policies_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_quorumq_v1_policies_proto_goTypes = []any{
-	(PolicyTarget)(0),                    // 0: quorumq.v1.PolicyTarget
-	(PolicyMatching)(0),                  // 1: quorumq.v1.PolicyMatching
-	(SettingSource)(0),                   // 2: quorumq.v1.SettingSource
-	(*PolicySettings)(nil),               // 3: quorumq.v1.PolicySettings
-	(*Policy)(nil),                       // 4: quorumq.v1.Policy
-	(*EarlierTtl)(nil),                   // 5: quorumq.v1.EarlierTtl
-	(*ResourceImpact)(nil),               // 6: quorumq.v1.ResourceImpact
-	(*PolicyImpact)(nil),                 // 7: quorumq.v1.PolicyImpact
-	(*SetPolicyRequest)(nil),             // 8: quorumq.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),            // 9: quorumq.v1.SetPolicyResponse
-	(*DeletePolicyRequest)(nil),          // 10: quorumq.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),         // 11: quorumq.v1.DeletePolicyResponse
-	(*ListPoliciesRequest)(nil),          // 12: quorumq.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),         // 13: quorumq.v1.ListPoliciesResponse
-	(*GetEffectiveSettingsRequest)(nil),  // 14: quorumq.v1.GetEffectiveSettingsRequest
-	(*GetEffectiveSettingsResponse)(nil), // 15: quorumq.v1.GetEffectiveSettingsResponse
-	(*PreviewAlterationRequest)(nil),     // 16: quorumq.v1.PreviewAlterationRequest
-	(*PreviewAlterationResponse)(nil),    // 17: quorumq.v1.PreviewAlterationResponse
-	(*PreviewRemovalRequest)(nil),        // 18: quorumq.v1.PreviewRemovalRequest
-	(*PreviewRemovalResponse)(nil),       // 19: quorumq.v1.PreviewRemovalResponse
-	nil,                                  // 20: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
-	(QueueOverflow)(0),                   // 21: quorumq.v1.QueueOverflow
-	(Placement)(0),                       // 22: quorumq.v1.Placement
-	(DeadLetterStrategy)(0),              // 23: quorumq.v1.DeadLetterStrategy
-	(*AlterTopicRequest)(nil),            // 24: quorumq.v1.AlterTopicRequest
-	(*AlterSubscriptionRequest)(nil),     // 25: quorumq.v1.AlterSubscriptionRequest
-	(*SeekRequest)(nil),                  // 26: quorumq.v1.SeekRequest
-	(*PurgeRequest)(nil),                 // 27: quorumq.v1.PurgeRequest
-	(*PurgeQueueRequest)(nil),            // 28: quorumq.v1.PurgeQueueRequest
-	(*DeleteQueueRequest)(nil),           // 29: quorumq.v1.DeleteQueueRequest
-	(*DeleteTopicRequest)(nil),           // 30: quorumq.v1.DeleteTopicRequest
-	(*DeleteSubscriptionRequest)(nil),    // 31: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteRecordsRequest)(nil),         // 32: quorumq.v1.DeleteRecordsRequest
-	(*DeleteConsumerGroupRequest)(nil),   // 33: quorumq.v1.DeleteConsumerGroupRequest
-	(*DeleteMqttSessionRequest)(nil),     // 34: quorumq.v1.DeleteMqttSessionRequest
-	(*CancelRecordsRequest)(nil),         // 35: quorumq.v1.CancelRecordsRequest
-	(*RedriveRequest)(nil),               // 36: quorumq.v1.RedriveRequest
+	(PolicyTarget)(0),                     // 0: quorumq.v1.PolicyTarget
+	(PolicyMatching)(0),                   // 1: quorumq.v1.PolicyMatching
+	(SettingSource)(0),                    // 2: quorumq.v1.SettingSource
+	(*PolicySettings)(nil),                // 3: quorumq.v1.PolicySettings
+	(*Policy)(nil),                        // 4: quorumq.v1.Policy
+	(*EarlierTtl)(nil),                    // 5: quorumq.v1.EarlierTtl
+	(*ResourceImpact)(nil),                // 6: quorumq.v1.ResourceImpact
+	(*PolicyImpact)(nil),                  // 7: quorumq.v1.PolicyImpact
+	(*SetPolicyRequest)(nil),              // 8: quorumq.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),             // 9: quorumq.v1.SetPolicyResponse
+	(*DeletePolicyRequest)(nil),           // 10: quorumq.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),          // 11: quorumq.v1.DeletePolicyResponse
+	(*ListPoliciesRequest)(nil),           // 12: quorumq.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),          // 13: quorumq.v1.ListPoliciesResponse
+	(*GetEffectiveSettingsRequest)(nil),   // 14: quorumq.v1.GetEffectiveSettingsRequest
+	(*GetEffectiveSettingsResponse)(nil),  // 15: quorumq.v1.GetEffectiveSettingsResponse
+	(*PreviewAlterationRequest)(nil),      // 16: quorumq.v1.PreviewAlterationRequest
+	(*PreviewAlterationResponse)(nil),     // 17: quorumq.v1.PreviewAlterationResponse
+	(*PreviewRemovalRequest)(nil),         // 18: quorumq.v1.PreviewRemovalRequest
+	(*PreviewRemovalResponse)(nil),        // 19: quorumq.v1.PreviewRemovalResponse
+	nil,                                   // 20: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry
+	(QueueOverflow)(0),                    // 21: quorumq.v1.QueueOverflow
+	(Placement)(0),                        // 22: quorumq.v1.Placement
+	(DeadLetterStrategy)(0),               // 23: quorumq.v1.DeadLetterStrategy
+	(*AlterTopicRequest)(nil),             // 24: quorumq.v1.AlterTopicRequest
+	(*AlterSubscriptionRequest)(nil),      // 25: quorumq.v1.AlterSubscriptionRequest
+	(*SeekRequest)(nil),                   // 26: quorumq.v1.SeekRequest
+	(*PurgeRequest)(nil),                  // 27: quorumq.v1.PurgeRequest
+	(*PurgeQueueRequest)(nil),             // 28: quorumq.v1.PurgeQueueRequest
+	(*DeleteQueueRequest)(nil),            // 29: quorumq.v1.DeleteQueueRequest
+	(*DeleteTopicRequest)(nil),            // 30: quorumq.v1.DeleteTopicRequest
+	(*DeleteSubscriptionRequest)(nil),     // 31: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteRecordsRequest)(nil),          // 32: quorumq.v1.DeleteRecordsRequest
+	(*DeleteConsumerGroupRequest)(nil),    // 33: quorumq.v1.DeleteConsumerGroupRequest
+	(*DeleteMqttSessionRequest)(nil),      // 34: quorumq.v1.DeleteMqttSessionRequest
+	(*CancelRecordsRequest)(nil),          // 35: quorumq.v1.CancelRecordsRequest
+	(*RedriveRequest)(nil),                // 36: quorumq.v1.RedriveRequest
+	(*DeleteRetainedMessagesRequest)(nil), // 37: quorumq.v1.DeleteRetainedMessagesRequest
+	(*DeleteMqttMappingRequest)(nil),      // 38: quorumq.v1.DeleteMqttMappingRequest
 }
 var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	21, // 0: quorumq.v1.PolicySettings.overflow:type_name -> quorumq.v1.QueueOverflow
@@ -2148,25 +2184,27 @@ var file_quorumq_v1_policies_proto_depIdxs = []int32{
 	34, // 26: quorumq.v1.PreviewRemovalRequest.delete_mqtt_session:type_name -> quorumq.v1.DeleteMqttSessionRequest
 	35, // 27: quorumq.v1.PreviewRemovalRequest.cancel_records:type_name -> quorumq.v1.CancelRecordsRequest
 	36, // 28: quorumq.v1.PreviewRemovalRequest.redrive:type_name -> quorumq.v1.RedriveRequest
-	7,  // 29: quorumq.v1.PreviewRemovalResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	2,  // 30: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
-	8,  // 31: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
-	10, // 32: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
-	12, // 33: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
-	14, // 34: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
-	16, // 35: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
-	18, // 36: quorumq.v1.PolicyService.PreviewRemoval:input_type -> quorumq.v1.PreviewRemovalRequest
-	9,  // 37: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
-	11, // 38: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
-	13, // 39: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
-	15, // 40: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
-	17, // 41: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
-	19, // 42: quorumq.v1.PolicyService.PreviewRemoval:output_type -> quorumq.v1.PreviewRemovalResponse
-	37, // [37:43] is the sub-list for method output_type
-	31, // [31:37] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	37, // 29: quorumq.v1.PreviewRemovalRequest.delete_retained_messages:type_name -> quorumq.v1.DeleteRetainedMessagesRequest
+	38, // 30: quorumq.v1.PreviewRemovalRequest.delete_mqtt_mapping:type_name -> quorumq.v1.DeleteMqttMappingRequest
+	7,  // 31: quorumq.v1.PreviewRemovalResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	2,  // 32: quorumq.v1.GetEffectiveSettingsResponse.SourcesEntry.value:type_name -> quorumq.v1.SettingSource
+	8,  // 33: quorumq.v1.PolicyService.SetPolicy:input_type -> quorumq.v1.SetPolicyRequest
+	10, // 34: quorumq.v1.PolicyService.DeletePolicy:input_type -> quorumq.v1.DeletePolicyRequest
+	12, // 35: quorumq.v1.PolicyService.ListPolicies:input_type -> quorumq.v1.ListPoliciesRequest
+	14, // 36: quorumq.v1.PolicyService.GetEffectiveSettings:input_type -> quorumq.v1.GetEffectiveSettingsRequest
+	16, // 37: quorumq.v1.PolicyService.PreviewAlteration:input_type -> quorumq.v1.PreviewAlterationRequest
+	18, // 38: quorumq.v1.PolicyService.PreviewRemoval:input_type -> quorumq.v1.PreviewRemovalRequest
+	9,  // 39: quorumq.v1.PolicyService.SetPolicy:output_type -> quorumq.v1.SetPolicyResponse
+	11, // 40: quorumq.v1.PolicyService.DeletePolicy:output_type -> quorumq.v1.DeletePolicyResponse
+	13, // 41: quorumq.v1.PolicyService.ListPolicies:output_type -> quorumq.v1.ListPoliciesResponse
+	15, // 42: quorumq.v1.PolicyService.GetEffectiveSettings:output_type -> quorumq.v1.GetEffectiveSettingsResponse
+	17, // 43: quorumq.v1.PolicyService.PreviewAlteration:output_type -> quorumq.v1.PreviewAlterationResponse
+	19, // 44: quorumq.v1.PolicyService.PreviewRemoval:output_type -> quorumq.v1.PreviewRemovalResponse
+	39, // [39:45] is the sub-list for method output_type
+	33, // [33:39] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_policies_proto_init() }
@@ -2202,6 +2240,8 @@ func file_quorumq_v1_policies_proto_init() {
 		(*PreviewRemovalRequest_DeleteMqttSession)(nil),
 		(*PreviewRemovalRequest_CancelRecords)(nil),
 		(*PreviewRemovalRequest_Redrive)(nil),
+		(*PreviewRemovalRequest_DeleteRetainedMessages)(nil),
+		(*PreviewRemovalRequest_DeleteMqttMapping)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
