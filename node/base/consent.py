@@ -10,7 +10,7 @@ A purge or seek instead stops at the counted offsets, so that it succeeds on a b
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Protocol
 
 from google.protobuf.message import DecodeError
@@ -45,15 +45,24 @@ def shown_resource(impact: ResourceImpact, *, is_endangered: bool = False) -> Sh
 
 
 def offer_consent(
-    impact: PolicyImpact, resources: Mapping[str, ShownResource], *, lists_all: bool = False
+    impact: PolicyImpact,
+    resources: Mapping[str, ShownResource],
+    *,
+    lists_all: bool = False,
+    omits_resources: bool = False,
+    unnamed: Container[str] = (),
 ) -> None:
-    """Completes a preview. Unless `lists_all` is set, only the largest losses are named."""
-    ranked = sorted(resources, key=lambda key: -resources[key].messages)
+    """Completes a preview. Unless `lists_all` is set, only the largest losses are named.
+
+    `omits_resources` says that there may be others. The `unnamed` ones count only in the total.
+    """
+    named = (key for key in resources if key not in unnamed)
+    ranked = sorted(named, key=lambda key: -resources[key].messages)
     listed = ranked if lists_all else ranked[:RESOURCES_MAX]
     consent = Consent(
         resources={key: resources[key] for key in listed},
         messages=sum(one.messages for one in resources.values()),
-        omits_resources=len(listed) < len(ranked),
+        omits_resources=omits_resources or len(listed) < len(resources),
         is_incomplete=impact.incomplete_resources > 0,
         expiring_queues=impact.expiring_queues,
     )
@@ -61,6 +70,15 @@ def offer_consent(
     impact.consent = consent.SerializeToString(deterministic=True) or _COVERS_NOTHING
     consent.is_unlimited = True
     impact.unlimited_consent = consent.SerializeToString(deterministic=True)
+
+
+def warn_of_time(impact: PolicyImpact, warning: str) -> None:
+    """Adds to a completed preview that delays and TTLs may end early, which needs consent too."""
+    impact.warnings.append(warning)
+    impact.may_delete_data = True
+    addition = Consent(doubts_time=True).SerializeToString()  # Concatenation merges messages.
+    impact.consent += addition
+    impact.unlimited_consent += addition
 
 
 def require_consent(request: Change, impact: PolicyImpact, action: str = "this change") -> None:
@@ -81,11 +99,15 @@ def refuse_data_loss(impact: PolicyImpact, action: str, flag: str = ALLOW_DATA_L
 
 def require_covered(consent: bytes, impact: PolicyImpact, action: str) -> None:
     """Raises RequestRefused if a new preview shows more than the one that gave this consent."""
-    if _covers(parsed(consent), parsed(impact.consent)):
+    if is_covered(consent, impact):
         return
     if not impact.may_delete_data:
         raise replaced()
     raise _not_covered(f"{action} {described_loss(impact, is_conditional=True)} now")
+
+
+def is_covered(consent: bytes, impact: PolicyImpact) -> bool:
+    return _covers(parsed(consent), parsed(impact.consent))
 
 
 def replaced() -> RequestRefused:
@@ -123,7 +145,7 @@ def _covers(shown: Consent, now: Consent) -> bool:
         has_grown = now.messages > shown.messages or now.expiring_queues > shown.expiring_queues
         if has_grown or now.is_incomplete:
             return False
-    if now.omits_resources and not shown.omits_resources:
+    if now.omits_resources > shown.omits_resources or now.doubts_time > shown.doubts_time:
         return False
     for key, resource in now.resources.items():
         if key not in shown.resources:

@@ -42,11 +42,13 @@ class Mirrors(ServiceCalls):
         dry_run: bool = False,
         allow_data_loss: bool = False,
         allow_plaintext: bool = False,
+        consent: bytes = b"",
     ) -> pb.CreateMirrorResponse:
         """Connects to `source`, such as "quorumq://host:9400", and creates a mirror of it.
 
         The other arguments are the fields of MirrorConfig and MirrorSecrets in mirrors.proto. With
-        `dry_run`, nothing changes, and the result's `plan` lists what would be copied.
+        `dry_run`, nothing changes, and the result's `plan` lists what would be copied. Pass
+        its `impact.consent` with `allow_data_loss` to fail if a drain would by then lose more.
         """
         check_not_text("namespaces", namespaces)
         config = pb.MirrorConfig(
@@ -69,6 +71,7 @@ class Mirrors(ServiceCalls):
         )
         secrets = pb.MirrorSecrets(password=password, token=token, key_pem=key_pem)
         request = pb.CreateMirrorRequest(name=name, config=config, secrets=secrets, dry_run=dry_run)
+        request.consent = consent
         # The node waits for the source, so one attempt may take all the time.
         return await self._connection.call(
             methods.CREATE_MIRROR, request, timeout_s=self._timeout_s, attempt_s=self._timeout_s
@@ -106,6 +109,7 @@ class Mirrors(ServiceCalls):
         key_pem: str | None = None,
         allow_data_loss: bool | None = None,
         allow_plaintext: bool | None = None,
+        consent: bytes = b"",
     ) -> pb.Mirror:
         """Changes settings or the secrets. Giving any secret replaces all of them."""
         request = pb.AlterMirrorRequest(
@@ -113,6 +117,7 @@ class Mirrors(ServiceCalls):
             bytes_per_s=bytes_per_s,
             allow_data_loss=allow_data_loss,
             allow_plaintext=allow_plaintext,
+            consent=consent,
         )
         if (password, token, key_pem) != (None, None, None):
             request.secrets.SetInParent()
@@ -129,14 +134,16 @@ class Mirrors(ServiceCalls):
         return response.impact if response.HasField("impact") else None
 
     async def promote_mirror(
-        self, name: str, *, force: bool = False, allow_data_loss: bool = False
+        self, name: str, *, force: bool = False, allow_data_loss: bool = False, consent: bytes = b""
     ) -> pb.Mirror:
         """Begins to make the copied topics writable. `get_mirror` shows when it is PROMOTED.
 
         With `force`, the mirror gives up what has not arrived, instead of waiting for the source.
         It needs `allow_data_loss` if this cluster would then delete the only copy of messages.
+        The `consent` of `estimate_promotion` instead allows only the loss which that has reported.
         """
         request = pb.PromoteMirrorRequest(name=name, force=force, allow_data_loss=allow_data_loss)
+        request.consent = consent
         return (await self._call(methods.PROMOTE_MIRROR, request)).mirror
 
     async def delete_mirror(self, name: str, *, delete_topics: bool = False) -> None:

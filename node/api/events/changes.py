@@ -266,7 +266,9 @@ def _describe_fields(message: Message) -> str:
 
 
 def _values(message: Message) -> dict[str, object]:
-    return MessageToDict(message, preserving_proto_field_name=True)
+    values = MessageToDict(message, preserving_proto_field_name=True)
+    values.pop("consent", None)  # It is opaque, and can be long.
+    return values
 
 
 def _administrative_events(

@@ -17,8 +17,10 @@ from node.cli.completion import complete_mirror
 from node.cli.framework import failures
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import (
+    Permit,
     alteration_options,
     confirm_alteration,
+    permit_for,
     show_dry_run,
     warn_of_losses,
 )
@@ -157,7 +159,7 @@ def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any)
     arguments = {key: value for key, value in given.items() if value is not None} | source
     arguments["options"] = dict(parse_pairs(pairs, option="--option"))
 
-    def call(**changed: bool) -> pb.CreateMirrorResponse:
+    def call(**changed: bool | bytes) -> pb.CreateMirrorResponse:
         values = arguments | changed
         with naming_flags():
             return run(
@@ -171,9 +173,10 @@ def create(name: str, url: str, pairs: tuple[str, ...], yes: bool, **given: Any)
     except failures.CommandFailed as failure:
         if "allow_data_loss is needed" not in failure.message:
             raise
-        warn_of_losses(call(dry_run=True).impact, _DRAIN_WARNING_SUBJECT)
+        impact = call(dry_run=True).impact
+        warn_of_losses(impact, _DRAIN_WARNING_SUBJECT)
         confirm(yes, "a drain that may delete messages", "The source keeps no copy. Continue?")
-        response = call(allow_data_loss=True)
+        response = call(allow_data_loss=True, consent=impact.consent)
     if given["dry_run"]:
         show_plan(response, current_output())
     else:
@@ -250,7 +253,7 @@ def alter(
 ) -> None:
     """Change a mirror's settings, or replace its secrets.
 
-    If --allow-data-loss would delete messages, it asks first at a terminal, and otherwise warns.
+    If --allow-data-loss would delete messages, it asks first, and a script needs --yes.
     """
     secrets = given_secrets(files) if replaces or any(files.values()) else {}
     if secrets and not any(secrets.values()):
@@ -273,14 +276,15 @@ def alter(
         if dry_run:
             show_dry_run(estimate)
             return
-        if allow_data_loss:  # No other setting deletes anything.
-            confirm_alteration(yes, estimate)
+        # No other setting deletes anything.
+        permit = confirm_alteration(yes, estimate) if allow_data_loss else Permit()
         mirror = run(
             lambda client: client.mirrors.alter_mirror(
                 name,
                 bytes_per_s=bytes_per_s,
                 allow_data_loss=allow_data_loss,
                 allow_plaintext=allow_plaintext,
+                consent=permit.get("consent", b""),
                 **secrets,
             ),
             changes=True,
@@ -307,12 +311,12 @@ def promote(name: str, force: bool, dry_run: bool, wait: bool, wait_s: float, ye
         show_estimate(impact, current_output())
         return
     warn_of_losses(impact, "this promotion")
-    allows_loss = yes or (impact is not None and impact.may_delete_data)
+    permit = permit_for(impact or PolicyImpact(), yes=yes)
     effect = "lose what has not arrived" if force else "take over from its source"
     confirm(yes, "promoting a mirror", f"Promote mirror {name} and {effect}?")
 
     async def work(client: Client) -> pb.Mirror | None:
-        mirror = await client.mirrors.promote_mirror(name, force=force, allow_data_loss=allows_loss)
+        mirror = await client.mirrors.promote_mirror(name, force=force, **permit)
         pending_states = pb.MIRROR_STATE_DRAINING, pb.MIRROR_STATE_PROMOTING
         return await _watch(client, mirror, pending_states, wait_s) if wait else mirror
 

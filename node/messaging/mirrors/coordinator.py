@@ -29,7 +29,7 @@ from node.base.rpc.errors import RequestRefused
 from node.base.rpc.fan_out import ask_all
 from node.messaging.mirrors.context import MirrorContext
 from node.messaging.mirrors.promotion import Promoter
-from node.messaging.mirrors.promotion_checks import review_ended_drain
+from node.messaging.mirrors.promotion_checks import review_copied_rest
 from node.messaging.mirrors.run import (
     NOTHING_MATCHES,
     MirrorRun,
@@ -153,7 +153,7 @@ class MirrorCoordinator:
         report = MirrorPromotion.FromString(row.promotion)
         try:
             await self.driver_of(run.config).copy(run)
-            await review_ended_drain(run, report)
+            await review_copied_rest(run, report)
         except PromotionStuck as stuck:
             await self._cancel_promotion(row, str(stuck))
             return

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.base.consent import refuse_data_loss
+from node.base.consent import is_covered, require_consent, warn_of_time
 from node.base.impact_text import described_loss
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused
@@ -22,7 +22,7 @@ from node.store.metadata.drained_queues import drained_subscriptions
 from node.store.metadata.mirrors.model import FOLLOWING_PHASES, StoredMirror
 from node.store.metadata.policies.matching import policies_of
 from node.v1.mirror_feed_pb2 import ProgressResponse, StandbyPosition
-from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion
+from quorumq.v1.mirrors_pb2 import MirrorNote, MirrorPromotion, PromoteMirrorRequest
 from quorumq.v1.policies_pb2 import Policy, PolicyImpact
 
 _ESTIMATE_TIMEOUT_S = 4.0  # A partition without a leader must not delay a failover for long.
@@ -42,12 +42,11 @@ async def promotion_impact(
     copies = context.copies(row.number)
     impact = await context.arrivals.of_copies(copies, row.topics, deadline, expected)
     if warning := _time_warning(context, row):
-        impact.warnings.append(warning)
-        impact.may_delete_data = True
+        warn_of_time(impact, warning)
     return impact
 
 
-def refuse_doubtful_time(context: MirrorContext, row: StoredMirror) -> None:
+def _refuse_doubtful_time(context: MirrorContext, row: StoredMirror) -> None:
     """Raises RequestRefused if a promotion may end the delays and TTLs of the source early."""
     if warning := _time_warning(context, row):
         text = f"is needed, because {warning}"
@@ -69,30 +68,42 @@ def _time_warning(context: MirrorContext, row: StoredMirror) -> str:
     return f"{cause}, so delays, TTLs and retention may end that much too early"
 
 
-async def refuse_loss_of_last_copy(
-    context: MirrorContext, row: StoredMirror, *, is_forced: bool
+async def require_promotion_consent(
+    context: MirrorContext, row: StoredMirror, request: PromoteMirrorRequest
 ) -> None:
-    """Raises RequestRefused if a promotion would delete data that exists nowhere else.
+    """Raises RequestRefused if a promotion would delete data that exists nowhere else without
+    consent, or more than the consent that it has covers.
 
-    After a planned promotion, the source still has the data unless it was drained. Deletions by
-    the source's own policies are ignored, because they must not stop an automated failover.
+    After a planned promotion, the source still has the data unless it was drained.
     """
-    if is_forced or drained_subscriptions(row.position):
-        expected = _copied_policies(context.catalog, row)
-        if impact := await promotion_impact(context, row, expected):
-            refuse_data_loss(impact, "this promotion")
+    if request.allow_data_loss:
+        return
+    if not request.consent:
+        _refuse_doubtful_time(context, row)
+    is_last_copy = request.force or drained_subscriptions(row.position)
+    if (is_last_copy or request.consent) and (impact := await _own_impact(context, row)):
+        require_consent(request, impact, "this promotion")
 
 
-async def review_ended_drain(run: MirrorRun, report: MirrorPromotion) -> None:
+async def review_copied_rest(run: MirrorRun, report: MirrorPromotion) -> None:
     """Repeats the check for data loss, since more messages may have arrived during the promotion.
     Raises PromotionStuck."""
-    impact = await promotion_impact(run.context, run.current) if run.config.drain else None
+    is_limited = report.consent and not report.allow_data_loss
+    impact = await _own_impact(run.context, run.current) if run.config.drain or is_limited else None
     if impact is None or not impact.may_delete_data:
         return
-    text = f"unless the queues are used in time, the end of the drain {described_loss(impact)}"
-    if not report.allow_data_loss:
+    text = f"the promotion {described_loss(impact)}"
+    if run.config.drain:
+        text = f"unless the queues are used in time, the end of the drain {described_loss(impact)}"
+    if not (report.allow_data_loss or (report.consent and is_covered(report.consent, impact))):
         raise PromotionStuck(f"{text}; promote it again to confirm that")
     report.notes.add(message=text)
+
+
+async def _own_impact(context: MirrorContext, row: StoredMirror) -> PolicyImpact | None:
+    """Leaves out what the source would have deleted too. That grows with every second in which
+    records age, and must not stop a failover."""
+    return await promotion_impact(context, row, _copied_policies(context.catalog, row))
 
 
 def _copied_policies(catalog: TopicCatalog, mirror: StoredMirror) -> list[Policy]:

@@ -21,7 +21,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from cluster.controller.commands import Done
-from node.base.consent import refuse_data_loss
+from node.base.consent import offer_consent, parsed, refuse_data_loss, require_covered
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
@@ -37,11 +37,7 @@ from node.messaging.mirrors.feed.streams import FeedStreams
 from node.messaging.mirrors.places import CopiedPlaces
 from node.messaging.mirrors.progress import ProgressBoard
 from node.messaging.mirrors.promotion import Promoter
-from node.messaging.mirrors.promotion_checks import (
-    promotion_impact,
-    refuse_doubtful_time,
-    refuse_loss_of_last_copy,
-)
+from node.messaging.mirrors.promotion_checks import promotion_impact, require_promotion_consent
 from node.messaging.mirrors.run import (
     DrainingDriver,
     MirrorRun,
@@ -66,6 +62,7 @@ from node.store.metadata.mirrors.model import (
 )
 from node.store.metadata.topics.model import is_short_name
 from quorumq.v1 import mirrors_pb2 as pb
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 PLAN_ITEMS_MAX = 1_000
 CONFIG_BYTES_MAX = 256 << 10  # with the secrets
@@ -138,6 +135,8 @@ class MirrorService:
                 raise _unusable(run, str(error)) from error
             if not request.config.allow_data_loss:
                 refuse_data_loss(response.impact, "this drain", "config.allow_data_loss")
+            if request.consent:
+                require_covered(request.consent, response.impact, "this drain")
 
             def make() -> PutMirror:
                 return PutMirror(
@@ -185,6 +184,9 @@ class MirrorService:
     async def alter(self, request: pb.AlterMirrorRequest, call: Call) -> pb.AlterMirrorResponse:
         row = _require_following(await self._current(request.name, call))
         new = _altered(row, request)
+        if request.consent:
+            impact = await self._alteration_impact(row, new, Deadline.of(call))
+            require_covered(request.consent, impact, "this drain")
         is_resumed = request.HasField("paused") and not request.paused
         if is_resumed:
             new = self._context.labelled(new)
@@ -201,23 +203,28 @@ class MirrorService:
     async def preview_alteration(
         self, request: pb.PreviewMirrorAlterationRequest, call: Call
     ) -> pb.PreviewMirrorAlterationResponse:
-        """Only a drain that becomes free to lose data can delete anything."""
-        deadline = Deadline.of(call)
         row = _require_following(await self._current(request.alteration.name, call))
-        run = MirrorRun(self.tools, _altered(row, request.alteration))
-        response = pb.PreviewMirrorAlterationResponse(impact={})
+        new = _altered(row, request.alteration)
+        impact = await self._alteration_impact(row, new, Deadline.of(call))
+        return pb.PreviewMirrorAlterationResponse(impact=impact)
+
+    async def _alteration_impact(
+        self, row: StoredMirror, new: StoredMirror, deadline: Deadline
+    ) -> PolicyImpact:
+        """Only a drain that becomes free to lose data can delete anything."""
+        run = MirrorRun(self.tools, new)
         was_allowed = pb.MirrorConfig.FromString(row.config).allow_data_loss
-        if was_allowed or not run.config.allow_data_loss:
-            return response
         driver = self._driver(run.config)
+        if was_allowed or not run.config.allow_data_loss or not isinstance(driver, DrainingDriver):
+            return PolicyImpact()
         try:
             async with asyncio.timeout(deadline.left_s() / 2):
-                if isinstance(driver, DrainingDriver):
-                    response.impact.CopyFrom(await driver.estimate(run))
+                return await driver.estimate(run)
         except (TimeoutError, SourceError):  # The change itself does not need the source.
-            response.impact.may_delete_data = True
-            response.impact.warnings.append("the backlog at the source could not be counted")
-        return response
+            impact = PolicyImpact(may_delete_data=True, incomplete_resources=1)
+            impact.warnings.append("the backlog at the source could not be counted")
+            offer_consent(impact, {}, omits_resources=True)
+            return impact
 
     async def _set_conflicts_aside(self, row: StoredMirror, deadline: Deadline) -> None:
         keep_ms = MirrorRun(self.tools, row).keep_deleted_ms
@@ -232,26 +239,33 @@ class MirrorService:
         row = await self._current(request.name, call)
         if row.phase in (*OUTGOING_PHASES, MirrorPhase.DELETING):
             _require_following(row)  # This raises the error for the phase.
+        parsed(request.consent)  # An invalid one must not be stored.
         is_repeat = row.phase is MirrorPhase.DRAINING and not request.force
         if row.phase in FOLLOWING_PHASES and not is_repeat:
             await self._begin_promotion(row, request, call)
-        elif is_repeat and request.allow_data_loss and pb.MirrorConfig.FromString(row.config).drain:
-            report = pb.MirrorPromotion.FromString(row.promotion)
-            if not report.allow_data_loss:  # The end of the drain asks for it.
-                report.allow_data_loss = True
-                await self._context.change(row, promotion=report.SerializeToString())
+        elif is_repeat:
+            await self._renew_consent(row, request)
         return pb.PromoteMirrorResponse(mirror=await describe(self.tools, self._find(row.name)))
+
+    async def _renew_consent(self, row: StoredMirror, request: pb.PromoteMirrorRequest) -> None:
+        """Passes a later confirmation to the check at the end of a planned promotion."""
+        report = pb.MirrorPromotion.FromString(row.promotion)
+        is_checked = report.consent or pb.MirrorConfig.FromString(row.config).drain
+        is_new = request.allow_data_loss or request.consent not in (b"", report.consent)
+        if is_checked and is_new and not report.allow_data_loss:
+            report.allow_data_loss = request.allow_data_loss
+            report.consent = request.consent
+            await self._context.change(row, promotion=report.SerializeToString())
 
     async def _begin_promotion(
         self, row: StoredMirror, request: pb.PromoteMirrorRequest, call: Call
     ) -> None:
         if self._context.is_inherited(row) and not request.force:
             raise _conflict(row, "was started under another cluster_label; resume it, or force it")
-        if not request.allow_data_loss:
-            refuse_doubtful_time(self._context, row)
-            await refuse_loss_of_last_copy(self._context, row, is_forced=request.force)
+        await require_promotion_consent(self._context, row, request)
         report = pb.MirrorPromotion(is_forced=request.force, began_at_ms=self._context.now_ms())
         report.allow_data_loss = request.allow_data_loss
+        report.consent = request.consent
         report.machine_version = self._catalog.counters.machine_version
         if request.force:
             await report_losses(self.tools, row, report)

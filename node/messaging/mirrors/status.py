@@ -65,6 +65,7 @@ async def describe(tools: MirrorTools, row: StoredMirror) -> pb.Mirror:
         status.notices.extend(pb.MirrorPromotion.FromString(row.promotion).notes)
     elif row.promotion:
         status.promotion.ParseFromString(row.promotion)
+        status.promotion.ClearField("consent")
     return status
 
 

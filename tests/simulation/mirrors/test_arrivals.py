@@ -1,6 +1,7 @@
 """Checks what a promotion or a drain says and does about limits that would delete its data."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -195,3 +196,71 @@ async def test_a_drain_into_a_ttl_needs_a_confirmation_whenever_that_appears(sou
     assert (config.allow_data_loss, config.bytes_per_s) == (False, 0), "a preview changes nothing"
     await site.client.mirrors.alter_mirror(NAME, allow_data_loss=True)
     assert await site.drain("jobs") == values([3])
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("force", [False, True])
+@two_sites(nodes=1)
+async def test_the_consent_to_a_promotion_covers_only_what_was_shown(source, standby, *, force):
+    mirrors = standby.client.mirrors
+    await standby.client.policies.set_policy("own", "jobs", length_max=2)
+    await create_queue(source, "jobs", "shared")
+    await send(source, "jobs", range(5))
+    await standby.mirror()
+    await standby.caught_up()
+    shown = await mirrors.estimate_promotion(NAME)
+    await send(source, "jobs", range(5, 9))
+    await standby.caught_up()
+    with pytest.raises(QuorumqError, match="out of date: this promotion would delete 7 messages"):
+        await mirrors.promote_mirror(NAME, force=force, consent=shown.consent)
+    shown = await mirrors.estimate_promotion(NAME)
+    await mirrors.promote_mirror(NAME, force=force, consent=shown.consent)
+    await standby.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
+    await asyncio.sleep(5)
+    assert await standby.drain("jobs") == values([7, 8])
+
+
+@pytest.mark.longer
+@two_sites(nodes=1)
+async def test_records_that_age_after_the_question_stop_no_failover(source, standby):
+    await source.client.admin.create_topic("log", retention_ms=20_000)
+    await send(source, "log", range(2))
+    await standby.mirror()
+    await standby.caught_up()
+    shown = await standby.client.mirrors.estimate_promotion(NAME)
+    standby.link.cut()
+    await asyncio.sleep(30)
+    await standby.client.mirrors.promote_mirror(NAME, force=True, consent=shown.consent)
+    await standby.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
+
+
+@pytest.mark.longer
+@with_backlog
+async def test_a_drain_ends_only_with_the_loss_that_was_shown(source, site):
+    mirrors = site.client.mirrors
+    await site.client.policies.set_policy("idle", "", idle_expiry_ms=6_000)
+    await start_drain(site)
+    assert await lengths(site) == {"jobs": 3}
+    await site.alter(paused=True)
+    await send(source, "jobs", [3, 4])
+    shown = await mirrors.estimate_promotion(NAME)
+    assert shown.deleted_messages == 3
+    await mirrors.promote_mirror(NAME, consent=shown.consent)
+    status = await site.until(lambda one: one.state == pb.MIRROR_STATE_RUNNING)
+    assert "deletes 5 messages" in str(status.notices)
+    await mirrors.promote_mirror(NAME, consent=(await mirrors.estimate_promotion(NAME)).consent)
+    status = await site.until(lambda one: one.state == pb.MIRROR_STATE_PROMOTED)
+    assert not status.promotion.consent
+
+
+@pytest.mark.longer
+@with_backlog
+async def test_a_drain_is_refused_once_it_would_lose_more(source, site):
+    await site.client.policies.set_policy("brief", "", message_ttl_ms=1_000)
+    shown = (await start_drain(site, dry_run=True)).impact
+    await source.client.routing.declare_queue("more")
+    other = {"drain": True, "options": {"queues": "jobs,more"}, "allow_data_loss": True}
+    create = partial(site.client.mirrors.create_mirror, NAME, "openwire://source:61616", **other)
+    with pytest.raises(QuorumqError, match="out of date"):
+        await create(consent=shown.consent)
+    await create(consent=(await create(dry_run=True)).impact.consent)

@@ -39,7 +39,7 @@ export async function alterOrAsk(request, change, name, success = "Saved the set
   return applyOrAsk({ preview, change }, impact, name, success);
 }
 
-/** @param {{preview?: () => Promise<Api.PolicyImpact | undefined>,
+/** @param {{preview: () => Promise<Api.PolicyImpact | undefined>,
  *   change: (consent: string) => Promise<unknown>}} request
  * @param {Api.PolicyImpact | undefined} impact The result of `preview`.
  * @param {string} name
@@ -47,7 +47,7 @@ export async function alterOrAsk(request, change, name, success = "Saved the set
 export async function applyOrAsk({ preview, change }, impact, name, success) {
   /** @type {Action} */
   const action = {
-    preview: async () => [await preview?.()].filter((it) => it !== undefined),
+    preview: async () => [await preview()].filter((it) => it !== undefined),
     async run([consent = ""]) {
       await change(consent);
       return success;

@@ -46,10 +46,11 @@ function promote(name) {
     submit: "Promote",
     danger: true,
     async run({ force }) {
-      const { impact } = await mirrors("GetMirror", { name, estimate_promotion: true });
-      const request = { name, force, allow_data_loss: impact?.may_delete_data };
-      const change = () => mirrors("PromoteMirror", request);
-      return applyOrAsk({ change }, impact, name, "The promotion has started.");
+      const preview = async () =>
+        (await mirrors("GetMirror", { name, estimate_promotion: true })).impact;
+      const change = (/** @type {string} */ consent) =>
+        mirrors("PromoteMirror", { name, force, consent });
+      return applyOrAsk({ preview, change }, await preview(), name, "The promotion has started.");
     },
   });
 }
@@ -65,9 +66,10 @@ function allowLoss(name) {
     danger: true,
     async run() {
       const alteration = { name, allow_data_loss: true };
-      const { impact } = await mirrors("PreviewMirrorAlteration", { alteration });
-      const change = () => mirrors("AlterMirror", alteration);
-      return applyOrAsk({ change }, impact, name, "It continues.");
+      const preview = async () => (await mirrors("PreviewMirrorAlteration", { alteration })).impact;
+      const change = (/** @type {string} */ consent) =>
+        mirrors("AlterMirror", { ...alteration, consent });
+      return applyOrAsk({ preview, change }, await preview(), name, "It continues.");
     },
   });
 }
