@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 
+from cluster import features
 from node.base.rpc.call import Deadline
 from node.base.work.budget import WorkBudget
 from node.base.work.pace import pause_if_due
@@ -222,4 +223,7 @@ class PlannedRouting:
         return [row for topic in sorted(receivers.topics) for row in self._catalog.queues_of(topic)]
 
     def _waits(self, source: Subscription) -> bool:
-        return settings_with_policies(self._catalog, source).is_at_least_once
+        """Returns whether a queue keeps the dead letters that have no route, or a full target."""
+        settings = settings_with_policies(self._catalog, source)
+        can_keep = self._catalog.counters.machine_version >= features.KEPT_LETTERS
+        return settings.is_at_least_once or (can_keep and not settings.drops_dead_letters)

@@ -142,7 +142,7 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
     impact = await impact_of(cluster, "^ord", length_max=50, dead_letter_exchange="amq.fanout")
     assert (impact.dead_lettered_messages, impact.may_delete_data) == (40, False)
     impact = await impact_of(cluster, length_max=50, dead_letter_exchange="missing")
-    assert impact.may_delete_data
+    assert not impact.may_delete_data  # The queue keeps them.
     assert "exchange 'missing' does not exist" in impact.warnings[0]
     impact = await impact_of(cluster, "^other", idle_expiry_ms=60_000)
     assert (impact.expiring_queues, impact.may_delete_data) == (1, True)
@@ -150,7 +150,7 @@ async def test_the_impact_counts_what_would_be_removed(cluster):
 
 
 @with_api(nodes=1)
-async def test_dead_letters_that_reach_no_other_queue_count_as_deleted(cluster):
+async def test_dead_letters_that_reach_no_other_queue_are_deleted_only_on_request(cluster):
     await (await declared(cluster, "plain")).publish(*numbers(5))
     await (await declared(cluster, "astray", dead_letter_exchange="missing")).publish(*numbers(5))
     for pattern, route in (
@@ -159,6 +159,9 @@ async def test_dead_letters_that_reach_no_other_queue_count_as_deleted(cluster):
         ("plain", {"dead_letter_exchange": ""}),
         ("plain", {"dead_letter_exchange": "", "dead_letter_routing_key": "plain"}),
     ):
+        impact = await impact_of(cluster, pattern, length_max=2, **route)
+        assert (impact.deleted_messages, impact.dead_lettered_messages) == (0, 3)
+        route["dead_letter_strategy"] = "DEAD_LETTER_STRATEGY_AT_MOST_ONCE"
         with refused("OPERATION_CONFLICT", "would delete 3 messages"):
             await set_policy(cluster, pattern, length_max=2, allow_data_loss=False, **route)
 

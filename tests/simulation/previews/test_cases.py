@@ -37,6 +37,9 @@ async def with_backlog(cluster, client):
     yield (root,)
 
 
+DROPPING = {"dead_letter_exchange": "dead", "dead_letter_strategy": "at-most-once"}
+
+
 async def impact_of(root, **settings):
     policies = root.client.policies
     return (await policies.set_policy("p", "work", validate_only=True, **settings)).impact
@@ -53,9 +56,9 @@ async def apply_unasked(root, text):
 
 @with_backlog
 async def test_each_message_is_routed_by_its_own_key(root):
-    impact = await impact_of(root, message_ttl_ms=1_000, dead_letter_exchange="dead")
+    impact = await impact_of(root, message_ttl_ms=1_000, **DROPPING)
     assert (impact.deleted_messages, impact.dead_lettered_messages) == (2, 3)
-    limit = {"length_max": 2, "dead_letter_exchange": "dead"}
+    limit = {"length_max": 2, **DROPPING}
     impact = await impact_of(root, **limit)
     assert (impact.deleted_messages, impact.dead_lettered_messages) == (2, 1)
     await root.client.policies.set_policy("p", "work", allow_data_loss=True, **limit)
@@ -79,12 +82,12 @@ async def test_messages_that_dead_letters_displace_count(root):
     for _ in range(3):
         await root.client.send("failed", b"older")
     impact = await impact_of(root, message_ttl_ms=1_000, dead_letter_exchange="dead")
-    assert {one.queue: one.deleted_messages for one in impact.resources} == {"work": 2, "failed": 2}
+    assert {one.queue: one.deleted_messages for one in impact.resources} == {"work": 0, "failed": 2}
 
 
 @with_backlog
 async def test_a_backlog_that_is_too_large_gets_an_upper_bound(root, *, monkeypatch):
-    route = {"dead_letter_exchange": "dead", "dead_letter_routing_key": "bound"}
+    route = {**DROPPING, "dead_letter_routing_key": "bound"}
     assert not (await impact_of(root, length_max=1, **route)).may_delete_data
     monkeypatch.setattr(losses, "WORK_NS_MAX", TICK_NS)
     impact = await impact_of(root, length_max=1, **route)
