@@ -39,6 +39,10 @@ class RemovalCount:
             self.impact.is_upper_bound |= unstable > 0
         self._add_part(count, progress.ack_floor, end, progress.next_offset)
 
+    def limit_to(self, stored: int) -> None:
+        """Lowers an upper bound to the number of records that are stored in the counted ranges."""
+        self.impact.deleted_messages = min(self.impact.deleted_messages, stored)
+
     def add_dead_letters(self, progress: SubscriptionPartition) -> None:
         self.impact.is_incomplete |= progress.HasField("error")
         self.impact.deleted_messages += progress.dead_lettering_records

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from cluster import features
 from cluster.controller import commands as c
 from node.base.accounts import total_account
 from node.base.consent import counted_ends, require_consent
@@ -286,10 +287,19 @@ class AdminSubscriptions:
             group_id = topic.group_ids[target.partition]
             return await self.router.ask(group_id, self.views.describe, wanted, deadline)
 
+        async def count_passed(target: pb.OffsetResult) -> int:
+            group_id = topic.group_ids[target.partition]
+            start = StartPosition(offset=target.offset)
+            seek = pb.SeekRequest(subscription=row.subscription_id, start=start)
+            return (await self.router.ask(group_id, self.views.count_passed, seek, deadline)).value
+
         line = ResourceImpact(topic=topic.name, subscription=row.name, settings=[SEEK])
         count = RemovalCount(row.subscription_id, line)
         for target, progress in zip(targets, await ask_each(targets, describe), strict=True):
             count.add_unsettled(progress, target.offset)
+        can_count = self.router.catalog.counters.machine_version >= features.CONSENT
+        if line.is_upper_bound and can_count:  # Compaction may have emptied the skipped offsets.
+            count.limit_to(sum(await ask_each(targets, count_passed)))
         return impact_of([count])
 
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:

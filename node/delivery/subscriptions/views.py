@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from google.protobuf.wrappers_pb2 import UInt64Value
+
 from node.base.consent import counted_ends
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring, of_reply
@@ -23,7 +25,7 @@ from node.store.metadata.read_only import require_writable, stored_id
 from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
-from node.store.replica.progress import progress_of
+from node.store.replica.progress import progress_of, read_progress
 from node.v1.consume_pb2 import OpenConsumer
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
@@ -43,6 +45,7 @@ class SubscriptionViews:
         self._find = find
         self.begin = router.offer("subscription.begin", self._begin, changes=True)
         self.describe = router.offer("subscription.describe", self._describe)
+        self.count_passed = router.offer("subscription.count_passed", self._count_passed)
         self._exclusive = router.offer("queue.exclusive", self._exclusive_here)
         self.forget = router.offer("subscription.forget", _forget, changes=True)
         self.seek = router.offer(
@@ -146,6 +149,15 @@ class SubscriptionViews:
         if leader is not None and not leader.has_ended:
             progress.delayed_records -= leader.scheduler.backlog.due_retry_records
         return progress
+
+    async def _count_passed(self, local: LocalReplica, request: pb.SeekRequest) -> UInt64Value:
+        """Counts the stored records between the subscription's position and the offset `start`."""
+        await local.group.read_index()
+        machine = local.store.machine
+        subscription_id = stored_id(self._router.catalog, local, request.subscription)
+        position = read_progress(machine, subscription_id).ack_floor
+        end = min(request.start.offset, machine.next_offset)
+        return UInt64Value(value=machine.count_records(position, end) if position < end else 0)
 
     async def _seek(
         self, local: LocalReplica, request: pb.SeekRequest
