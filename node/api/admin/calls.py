@@ -164,10 +164,8 @@ class AdminApi:
             "CancelRecords", self._guarded(partial(_cancel_records, service)), _ADMIN_SUBSCRIPTION
         )
         # `redrive` adds a last rule, which depends on the request, and so builds the call.
-        self._redrive_with_rule = partial(
-            change,
-            "Redrive",
-            partial(_start_redrive, service),
+        self._start_redrive = partial(_start_redrive, service)
+        self._redrive_rules = (
             AccessRule(None, "dead_letter_topic"),
             AccessRule(None, "selection.dead_letter_topic"),
             AccessRule(None, "source_topic"),
@@ -261,9 +259,10 @@ class AdminApi:
     ) -> pb.RedriveResponse:
         """Starts a redrive. If it names no sources, they are looked up before authorization,
         because the search takes too long for an access rule."""
+        operation = "PurgeDeadLetters" if request.discard else "Redrive"
         sources: list[str] = []
         if self._admission.is_enabled and _has_unnamed_sources(request):
-            with AS_REFUSALS, await self._admission.admit("Redrive", context):
+            with AS_REFUSALS, await self._admission.admit(operation, context):
                 if not context.has(dead_letter_rights.REDRIVE_ANYWHERE):
                     await self._catch_up(Deadline(FRESH_S))
                     name = request.dead_letter_topic or request.selection.dead_letter_topic
@@ -272,7 +271,8 @@ class AdminApi:
                     if context.has(Permission(Action.ADMIN, name)):
                         sources = await self._sources_of(name, context)
         source_rule = partial(self._redrive_source_rule, sources)
-        call = self._redrive_with_rule(source_rule)
+        rules = *self._redrive_rules, source_rule
+        call = self._admission.change(operation, self._start_redrive, *rules)
         return await call(request, context)
 
     def _redrive_source_rule(

@@ -234,9 +234,8 @@ class RedriveCoordinator:
         )
         await self.access.command(lambda: finish, c.Done, Deadline(_ASK_TIMEOUT_S))
         if progress.count and not progress.wanted.dry_run:
+            name = "PurgeDeadLetters" if progress.wanted.discard else "Redrive"
             verb = "discarded" if progress.wanted.discard else "moved"
             detail = f"operation {operation.operation_id} has {verb} them"
             resource = topic_resource(operation.owner_name)
-            self.events.add(
-                StoredEvent("Redrive", resource, messages=progress.count, detail=detail)
-            )
+            self.events.add(StoredEvent(name, resource, messages=progress.count, detail=detail))

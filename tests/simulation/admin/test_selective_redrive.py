@@ -46,9 +46,10 @@ async def test_groups_are_counted_in_pages_and_redriven_exactly(s):
     assert (await s.redrive(**group)).steps_done == 3
     assert (await s.redrive(reason="", discard=True)).steps_done == 1
     assert await groups(s) == [("r", "timeout", 4), ("q", "timeout again", 2)]
-    events = await s.admin.list_events(topic="dead", operation="Redrive")
-    found = sorted((one.principal, one.messages) for one in events)
-    assert found == [("", 1), ("", 3), ("anonymous", 0), ("anonymous", 0)]
+    for operation, count in ("Redrive", 3), ("PurgeDeadLetters", 1):
+        events = await s.admin.list_events(topic="dead", operation=operation)
+        found = sorted((one.principal, one.messages) for one in events)
+        assert found == [("", count), ("anonymous", 0)]
 
 
 @pytest.mark.longer

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.messaging.policies import impact as estimates
-from quorumq import methods
+from quorumq import Time, methods
 from quorumq.errors import FailedPrecondition, InvalidRequest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import policies_pb2 as pb
@@ -201,3 +201,51 @@ async def test_empty_queues_do_not_use_up_the_questions(cluster, client, *, monk
         await fill(client, 6 if number in (1, 22) else 0, f"work{number:02}")
     impact = await limit(client, "^work", validate_only=True)
     assert (impact.deleted_messages, impact.unexamined_resources) == (8, 0)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "deleted"), [({}, 0), ({"dead_letter_strategy": "at-most-once"}, 3)]
+)
+@pytest.mark.parametrize("exchange", ["amq.fanout", "missing", ""])
+@with_client(nodes=1)
+async def test_dead_letters_without_a_route_are_deleted_only_on_request(
+    cluster, client, *, exchange, strategy, deleted
+):
+    await client.routing.declare_queue("work", dead_letter_exchange=exchange, **strategy)
+    for _ in range(5):
+        await client.routing.publish("", b"job", routing_key="work")
+    impact = await limit(client, validate_only=True)
+    assert (impact.deleted_messages, impact.dead_lettered_messages) == (deleted, 3 - deleted)
+    await limit(client, consent=impact.consent)
+    await asyncio.sleep(30)
+    assert (await preview(client, delete_queue={"name": "work"})).deleted_messages == 5 - deleted
+
+
+@with_client(nodes=1)
+async def test_a_seek_over_compacted_offsets_skips_only_what_is_left(cluster, client):
+    await client.admin.create_topic("work", compaction=True, compaction_lag_ms=1)
+    await client.admin.create_subscription("work", "queue", kind="stream")
+    for key in b"aaaaabcd":
+        await client.send("work", b"1", key=bytes([key]))
+    await asyncio.sleep(900)
+    assert await unsettled(client) == 4
+    assert (await preview(client, seek={**WORK, "start": {"offset": 6}})).deleted_messages == 2
+    assert await client.admin.seek("work", "queue", Time(1)) == {0: 4}
+    assert await unsettled(client) == 4
+
+
+@with_client(nodes=1)
+async def test_a_purge_of_dead_letters_is_not_logged_as_a_redrive(cluster, client):
+    await client.admin.create_topic("dead")
+    await client.admin.create_topic("work")
+    await client.admin.create_subscription("work", "queue", kind="queue", dead_letter_topic="dead")
+    await client.send("work", b"job")
+    (job,) = await client.pull("work", "queue", 1)
+    await client.settle([job.receipt], "dead_letter")
+    await asyncio.sleep(5)
+    request = admin.RedriveRequest(dead_letter_topic="dead", discard=True)
+    await client.admin._call(methods.REDRIVE, request)
+    await asyncio.sleep(60)
+    events = await client.admin.list_events(topic="dead")
+    assert {one.operation for one in events} == {"PurgeDeadLetters"}
+    assert max(one.messages for one in events) == 1
