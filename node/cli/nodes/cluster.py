@@ -212,6 +212,7 @@ def health(strict: bool, production: bool) -> int:
         sys.stdout.flush()
         for warning in warnings:
             failures.warn(warning)
+        disk_space.print_advice(cluster)
     return failures.OTHER if problems or fails_on_warnings else failures.OK
 
 

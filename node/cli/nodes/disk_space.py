@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from heapq import nlargest
@@ -44,7 +45,13 @@ async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list
         warnings += await _topic_warnings(client)
     except QuorumqError as error:
         return [*warnings, f"the sizes of queues and topics are unknown: {error.message}"]
-    return [*warnings, *await _restore_warnings(client), _ADVICE]
+    return [*warnings, *await _restore_warnings(client)]
+
+
+def print_advice(cluster: pb.GetClusterResponse) -> None:
+    """Follows the `space_warnings` on standard error, but is not one of them."""
+    if any(map(_is_short_of_space, cluster.nodes)):
+        print(f"hint: {_ADVICE}", file=sys.stderr)
 
 
 async def warn_of_obstacles(client: Client, topic: str) -> None:
