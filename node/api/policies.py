@@ -12,6 +12,7 @@ from node.api.access.exchange_rights import exchange_right
 from node.api.access.queue_rights import queue_right, require_on_queue
 from node.api.access.rules import AUTHENTICATED
 from node.api.admin.calls import ALTER_SUBSCRIPTION_RULES, ALTER_TOPIC_RULES, REMOVAL_RULES
+from node.api.admin.mqtt.requests import mapping_rule, retained_rule
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
 from node.api.consent.removals import RemovalPreviews
@@ -75,6 +76,8 @@ class PolicyApi:
         )
         of_queues = ("purge_queue", "delete_queue", "delete_mqtt_session")
         rules = REMOVAL_RULES | dict.fromkeys(of_queues, (self._queue_removal_rule,))
+        rules["delete_retained_messages"] = (partial(retained_rule, Action.ADMIN),)
+        rules["delete_mqtt_mapping"] = (mapping_rule,)
         self._preview_removals = {
             name: admission.query("PreviewRemoval", removals.of, *its_rules)
             for name, its_rules in rules.items()

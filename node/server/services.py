@@ -593,7 +593,8 @@ class Services:
         importer = BackupImporter(cluster, router, access, self._disk)
         fetching = FetchService(router, self._offsets, self._reading)
         groups, share_groups, group_configs = self._new_group_apis()
-        policies, gate = self._new_policy_api()
+        mappings = self._new_mapping_service()
+        policies, gate = self._new_policy_api(mappings)
         queues = self._new_queue_api(gate)
         renaming = StreamRenaming(router, access, self._random)
         connections = self._new_connection_api()
@@ -606,7 +607,7 @@ class Services:
         security = SecurityAdmin(access, usage, self.mqtt.sessions.users)
         security_api = SecurityApi(security, admission)
         schedules = self._new_schedule_api()
-        mqtt_admin = self._new_mqtt_admin_api(gate)
+        mqtt_admin = self._new_mqtt_admin_api(mappings, gate)
         virtual_hosts = self._new_virtual_host_api(connections)
         provisioned = routing, security_api, schedules, policies, mqtt_admin, virtual_hosts
         return BrokerApi(
@@ -727,7 +728,7 @@ class Services:
         admin = self._admin
         return QueueApi(self._queues, self._admission, admin.ranking, admin.held_space, gate.check)
 
-    def _new_policy_api(self) -> tuple[PolicyApi, ConsentGate]:
+    def _new_policy_api(self, mappings: MappingService) -> tuple[PolicyApi, ConsentGate]:
         """Also returns the check of consent, which uses the same previews."""
         router = self._router
         queues = self._queues
@@ -737,17 +738,19 @@ class Services:
             router, self._objects, self._estimator, spread, tiering, self._wall_ms
         )
         PolicySweeper(self._cluster, self._access, self._tasks)
-        removals = RemovalPreviews(self._access, self._admin, queues)
+        removals = RemovalPreviews(self._access, self._admin, queues, self.mqtt.retained, mappings)
         api = PolicyApi(self._policies, queues, self._admin, removals, self._admission)
         return api, ConsentGate(self._admin, self._policies, queues, removals)
 
-    def _new_mqtt_admin_api(self, gate: ConsentGate) -> MqttAdminApi:
-        router = self._router
+    def _new_mapping_service(self) -> MappingService:
         admin = self._admin
-        sessions = SessionAdmin(router.catalog, self._queues, self.mqtt.sessions, self._wall_ms)
-        mappings = MappingService(
-            router, self._objects, admin.topics, admin.subscriptions, self._barrier
+        return MappingService(
+            self._router, self._objects, admin.topics, admin.subscriptions, self._barrier
         )
+
+    def _new_mqtt_admin_api(self, mappings: MappingService, gate: ConsentGate) -> MqttAdminApi:
+        catalog = self._router.catalog
+        sessions = SessionAdmin(catalog, self._queues, self.mqtt.sessions, self._wall_ms)
         return MqttAdminApi(sessions, self.mqtt.retained, mappings, self._admission, gate.check)
 
     def _new_virtual_host_api(self, connections: ConnectionApi) -> VirtualHostApi:

@@ -60,9 +60,16 @@ class Mqtt(ServiceCalls):
             methods.LIST_RETAINED_MESSAGES, request, lambda page: page.messages, limit
         )
 
-    async def delete_retained(self, topic_filter: str, *, namespace: str = "") -> int:
-        """Deletes the retained messages that the filter matches, and returns their number."""
-        request = pb.DeleteRetainedMessagesRequest(namespace=namespace, topic_filter=topic_filter)
+    async def delete_retained(
+        self, topic_filter: str, *, namespace: str = "", consent: bytes = b""
+    ) -> int:
+        """Deletes the retained messages that the filter matches, and returns their number.
+
+        With the `consent` of a preview, it spares those that were stored after the preview.
+        """
+        request = pb.DeleteRetainedMessagesRequest(
+            namespace=namespace, topic_filter=topic_filter, consent=consent
+        )
         pages = self._pages(methods.DELETE_RETAINED_MESSAGES, request)
         return sum([page.deleted_count async for page in pages])
 
@@ -77,6 +84,8 @@ class Mqtt(ServiceCalls):
         swap_dots: bool = False,
         qos: int = 1,
         kafka_key_hash: bool = False,
+        allow_data_loss: bool = False,
+        consent: bytes = b"",
     ) -> pb.MqttMapping:
         """Connects the MQTT topics that the filter matches to a topic or an exchange.
 
@@ -87,6 +96,9 @@ class Mqtt(ServiceCalls):
             swap_dots: Whether the MQTT topic `a/b` has the routing key `a.b`, as in RabbitMQ.
             qos: The QoS of outgoing messages, 0 to 2.
             kafka_key_hash: Whether to choose the partition as Kafka's Java client does.
+            allow_data_loss: Whether "in" may skip the records that still wait to go out through
+                this mapping. Otherwise that raises FailedPrecondition.
+            consent: That of a preview, which allows only the loss that it reported.
         """
         if direction not in MQTT_DIRECTIONS:
             raise ValueError(f"direction is one of {', '.join(MQTT_DIRECTIONS)}, not {direction!r}")
@@ -94,7 +106,9 @@ class Mqtt(ServiceCalls):
         mapping.direction = MQTT_DIRECTIONS[direction]
         mapping.swap_dots, mapping.qos = swap_dots, qos
         mapping.kafka_key_hash = kafka_key_hash
-        request = pb.SetMqttMappingRequest(mapping=mapping)
+        request = pb.SetMqttMappingRequest(
+            mapping=mapping, allow_data_loss=allow_data_loss, consent=consent
+        )
         return (await self._call(methods.SET_MQTT_MAPPING, request)).mapping
 
     async def delete_mapping(
@@ -104,10 +118,14 @@ class Mqtt(ServiceCalls):
         topic: str | None = None,
         exchange: str | None = None,
         namespace: str = "",
+        consent: bytes = b"",
     ) -> bool:
-        """Deletes the mapping of a filter to a topic or an exchange. Returns whether it existed."""
+        """Deletes the mapping of a filter to a topic or an exchange. Returns whether it existed.
+
+        With the `consent` of a preview, it fails if more records wait to go out than that reported.
+        """
         mapping = _mapping(topic_filter, topic, exchange, namespace)
-        request = pb.DeleteMqttMappingRequest(mapping=mapping)
+        request = pb.DeleteMqttMappingRequest(mapping=mapping, consent=consent)
         return (await self._call(methods.DELETE_MQTT_MAPPING, request)).existed
 
     async def list_mappings(self, *, namespace: str | None = None) -> list[pb.MqttMapping]:

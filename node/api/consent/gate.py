@@ -6,6 +6,8 @@ has. node/base/consent.py explains that value. Policies and seeks have their pre
 call that module themselves.
 
 Traffic continues between this check and the change, except that purges stop at counted offsets.
+The check asks the leaders of partitions, and the change is an entry in the catalog's log, so no log
+orders it against their appends. Only stopping the publishers first would close that gap.
 """
 
 from __future__ import annotations
@@ -25,7 +27,13 @@ from node.messaging.policies.service import PolicyService
 from node.messaging.queues.service import NamedQueues
 from node.messaging.queues.spec import spec_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.mqtt_pb2 import DeleteMqttSessionRequest
+from quorumq.v1.mqtt_pb2 import (
+    MQTT_DIRECTION_IN,
+    DeleteMqttMappingRequest,
+    DeleteMqttSessionRequest,
+    DeleteRetainedMessagesRequest,
+    SetMqttMappingRequest,
+)
 from quorumq.v1.queues_pb2 import DeclareQueueRequest, DeleteQueueRequest, PurgeQueueRequest
 
 _DELETIONS = (
@@ -35,6 +43,7 @@ _DELETIONS = (
     pb.CancelRecordsRequest,
     DeleteQueueRequest,
     DeleteMqttSessionRequest,
+    DeleteMqttMappingRequest,
 )
 
 
@@ -61,6 +70,14 @@ class ConsentGate:
                 await self._check_own_policy(request, context)
             case pb.PurgeRequest() | PurgeQueueRequest() if request.consent:
                 await self._check_purge(request, context)
+            case SetMqttMappingRequest(allow_data_loss=False, mapping=mapping):
+                if mapping.direction == MQTT_DIRECTION_IN:
+                    deletion = DeleteMqttMappingRequest(mapping=mapping)
+                    require_consent(request, await self.removals.of(deletion, context))
+            case DeleteRetainedMessagesRequest(page_token="") if request.consent:
+                if not self._leaders_stop_at_offsets():
+                    impact = await self.removals.of(request, context)
+                    require_covered(request.consent, impact, "this deletion")
 
     async def _check_own_policy(
         self, request: DeclareQueueRequest, context: RequestContext
@@ -79,8 +96,11 @@ class ConsentGate:
         present = parsed(impact.consent).resources
         for resource_id in present:
             counted_ends(request.consent, resource_id)
-        # An exclusive queue has no offsets, and the leaders of older releases ignore them.
+        # An exclusive queue has no offsets.
         has_offsets = all(resource.end_offsets for resource in present.values())
-        version = self.policies.router.catalog.counters.machine_version
-        if not has_offsets or version < features.CONSENT:
+        if not (has_offsets and self._leaders_stop_at_offsets()):
             require_covered(request.consent, impact, "this purge")
+
+    def _leaders_stop_at_offsets(self) -> bool:
+        """Those of older releases ignore the offsets that a preview has counted."""
+        return self.policies.router.catalog.counters.machine_version >= features.CONSENT

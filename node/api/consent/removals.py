@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from node.api.access.authors import authorship_of
 from node.api.access.queue_rights import require_on_queue
+from node.api.admin.mqtt.requests import check_retained, qualified
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
@@ -18,14 +19,23 @@ from node.api.queues.named_queues import MemberQueues
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
+from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
+from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.messaging.mqtt.mappings.service import MappingService
+from node.messaging.mqtt.retained.service import RetainedMessages
 from node.messaging.queues.handle import QueueHandle
 from node.messaging.queues.service import NamedQueues
 from node.messaging.schedules.directory import ScheduleDirectory
 from node.store.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.store.metadata.topics.model import RETAINED_TOPIC
 from node.store.metadata.topics.queue_settings import NotForStreams
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.mqtt_pb2 import DeleteMqttSessionRequest
+from quorumq.v1.mqtt_pb2 import (
+    DeleteMqttMappingRequest,
+    DeleteMqttSessionRequest,
+    DeleteRetainedMessagesRequest,
+)
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
 
@@ -37,6 +47,8 @@ class RemovalPreviews:
     access: CatalogAccess
     admin: AdminService
     queues: NamedQueues
+    retained: RetainedMessages
+    mappings: MappingService
 
     def __post_init__(self) -> None:
         self._members = MemberQueues(self.queues, self.access.catalog)
@@ -53,6 +65,10 @@ class RemovalPreviews:
                 return await self._queue_purge(request, context)
             case DeleteQueueRequest() | DeleteMqttSessionRequest():
                 return await self._queue_deletion(request, context)
+            case DeleteRetainedMessagesRequest():
+                return await self._retained_deletion(request, context)
+            case DeleteMqttMappingRequest():
+                return await self._mapping_deletion(request, context)
             case pb.DeleteTopicRequest():
                 count = await self._stored(request.name, context)
                 return impact_of([count], self._ended_schedules(count))
@@ -139,6 +155,49 @@ class RemovalPreviews:
         else:
             count.impact.deleted_messages = selected
             count.impact.is_upper_bound = False
+        return impact_of([count])
+
+    # --- MQTT ------------------------------------------------------------------------------------
+
+    async def _retained_deletion(
+        self, request: DeleteRetainedMessagesRequest, context: RequestContext
+    ) -> PolicyImpact:
+        check_retained(request, context)
+        name = f"{request.namespace}/{RETAINED_TOPIC}"
+        if self.access.catalog.topic_by_name(name) is None:
+            return impact_of([])
+        count = await self._stored(name, context)  # The deletion will end where the topic does now.
+        deadline = Deadline.of(context)
+        patience = Deadline(deadline.left_s() / 2)
+        matches = 0
+        after = ""
+        while patience.left_s():
+            page = await self.retained.page(
+                request.namespace,
+                request.topic_filter,
+                deadline,
+                after=after,
+                count_max=PAGE_SIZE_MAX,
+                end_offset=count.end_offsets[0],
+            )
+            matches += len(page.messages)
+            after = page.next_after
+            if not after:
+                count.impact.deleted_messages = matches
+                count.impact.is_upper_bound = False
+                return impact_of([count])
+        count.impact.is_upper_bound = True  # All records of the topic stay counted.
+        return impact_of([count])
+
+    async def _mapping_deletion(
+        self, request: DeleteMqttMappingRequest, context: RequestContext
+    ) -> PolicyImpact:
+        """Counts the records that wait to go out, of which the filter may not match all."""
+        mapping = qualified(request.mapping, context)
+        if not (topic := await self.mappings.outbound_topic(mapping, Deadline.of(context))):
+            return impact_of([])
+        count = await self._whole(topic, MAPPING_SUBSCRIPTION, context)
+        count.impact.is_upper_bound = True
         return impact_of([count])
 
     # --- named queues ----------------------------------------------------------------------------

@@ -139,7 +139,7 @@ def confirm_seeks(yes: bool, seeks: Sequence[SeekRequest]) -> None:
         starts = [one.start for one in seek.partitions] or [seek.start]
         if all(start.HasField("earliest") for start in starts):
             return pb.PolicyImpact()
-        estimate = partial(_impact_of_removal, request=pb.PreviewRemovalRequest(seek=seek))
+        estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(seek=seek))
         return await _unless_unknown(estimate, client, FeatureNotEnabled)
 
     async def estimated(client: Client) -> list[pb.PolicyImpact]:
@@ -171,7 +171,7 @@ def confirm_removal(yes: bool, doing: str, question: str, **removal: Any) -> byt
     the request's `consent`. Raises click.Abort, click.UsageError or CommandFailed."""
     if yes:
         return b""
-    estimate = partial(_impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
+    estimate = partial(impact_of_removal, request=pb.PreviewRemovalRequest(**removal))
     with preparing_question(yes, doing):
         impact = run(lambda client: _unless_unknown(estimate, client, FeatureNotEnabled))
     for text in impact.warnings:
@@ -199,14 +199,14 @@ def report_removal(**removal: Any) -> None:
     async def report(client: Client) -> None:
         with suppress(QuorumqError, TimeoutError):  # The deletion reports its own failure.
             async with asyncio.timeout(_REPORT_TIMEOUT_S):
-                impact = await _impact_of_removal(client, pb.PreviewRemovalRequest(**removal))
+                impact = await impact_of_removal(client, pb.PreviewRemovalRequest(**removal))
             if impact.may_delete_data:
                 failures.warn(shown_name(shown(f"this {described_loss(impact)}")))
 
     run(report)
 
 
-async def _impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -> pb.PolicyImpact:
+async def impact_of_removal(client: Client, request: pb.PreviewRemovalRequest) -> pb.PolicyImpact:
     return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
 
 

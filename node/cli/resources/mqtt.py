@@ -12,17 +12,22 @@ from node.cli.completion import complete_exchange, complete_topic
 from node.cli.definitions.contents import contents
 from node.cli.framework import failures, numbers, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.impacts import confirm_alteration, confirm_removal
+from node.cli.framework.impacts import (
+    Permit,
+    confirm_alteration,
+    confirm_removal,
+    impact_of_removal,
+)
 from node.cli.framework.listings import limit_option, limited
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.output import as_dict
-from node.cli.framework.session import change, confirm, current_output, options, run, yes_option
+from node.cli.framework.session import change, current_output, options, run, yes_option
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
 from quorumq.mqtt import MQTT_DIRECTIONS
 from quorumq.v1 import mqtt_pb2 as pb
-from quorumq.v1.policies_pb2 import PolicyImpact
+from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest
 
 _PREVIEW_BYTES = 60
 _SESSION_COLUMNS = (
@@ -152,8 +157,14 @@ def list_retained(topic_filter: str, namespace: str, limit: int) -> None:
 def delete_retained(topic_filter: str, namespace: str, yes: bool) -> None:
     """Delete the retained message of a topic, or all that a filter matches."""
     question = f"Delete the retained messages that match {topic_filter!r}?"
-    confirm(yes, "deleting retained messages", question)
-    count = change(lambda client: client.mqtt.delete_retained(topic_filter, namespace=namespace))
+    request = pb.DeleteRetainedMessagesRequest(namespace=namespace, topic_filter=topic_filter)
+    doing = "deleting retained messages"
+    consent = confirm_removal(yes, doing, question, delete_retained_messages=request)
+    count = change(
+        lambda client: client.mqtt.delete_retained(
+            topic_filter, namespace=namespace, consent=consent
+        )
+    )
     current_output().one({"topic_filter": topic_filter, "deleted_count": count})
 
 
@@ -176,7 +187,7 @@ def set_mapping(topic_filter: str, yes: bool, **given: Any) -> None:
     """Connect the MQTT topics that FILTER matches to a topic or an exchange."""
     _check_target(given)
     if given["direction"] == "in":
-        _confirm_unsent(topic_filter, given, yes=yes)
+        given |= _confirm_unsent(topic_filter, given, yes=yes)
     mapping = change(lambda client: client.mqtt.set_mapping(topic_filter, **given))
     output = current_output()
     row = _mapping_row(mapping)
@@ -195,7 +206,7 @@ def delete_mapping(topic_filter: str, if_exists: bool, yes: bool, **given: Any) 
     If some still wait to go out to clients, it asks first, and a script needs --yes.
     """
     _check_target(given)
-    _confirm_unsent(topic_filter, given, yes=yes)
+    given["consent"] = _confirm_unsent(topic_filter, given, yes=yes).get("consent", b"")
     existed = change(lambda client: client.mqtt.delete_mapping(topic_filter, **given))
     if not existed and not if_exists:
         text = f"{topic_filter!r} is not mapped to {given['topic'] or given['exchange']}"
@@ -211,7 +222,7 @@ def list_mappings(namespace: str | None) -> None:
     current_output().messages(found, _MAPPING_COLUMNS, _mapping_row)
 
 
-def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> None:
+def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> Permit:
     """Asks before a mapping stops sending to clients, if records still wait for that."""
     topic = given["topic"] or ""
     if topic and "/" not in topic:
@@ -219,6 +230,12 @@ def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> N
     namespace = topic.partition("/")[0] or given["namespace"] or "default"
 
     async def estimate(client: Client) -> PolicyImpact:
+        target = {name: given[name] for name in ("namespace", "topic", "exchange")}
+        mapping = pb.MqttMapping(topic_filter=topic_filter, **target)
+        request = PreviewRemovalRequest(delete_mqtt_mapping={"mapping": mapping})
+        return await impact_of_removal(client, request)
+
+    async def estimate_on_older_node(client: Client) -> PolicyImpact:
         mappings = await client.mqtt.list_mappings(namespace=namespace)
         outboxes = [
             Resource(topic=one.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
@@ -228,7 +245,7 @@ def _confirm_unsent(topic_filter: str, given: dict[str, Any], *, yes: bool) -> N
         ]
         return await contents(client, *outboxes)
 
-    confirm_alteration(yes, estimate)
+    return confirm_alteration(yes, estimate, estimate_on_older_node)
 
 
 def _check_target(given: dict[str, Any]) -> None:

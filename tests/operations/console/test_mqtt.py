@@ -45,6 +45,7 @@ async def test_the_console_shows_and_deletes_what_mqtt_clients_leave(console, cl
     await console.press("Next")
     await expect(console.row("Retained messages", "state/50")).to_contain_text('{"celsius": 50}')
     await console.press("Delete", console.row("Retained messages", "state/50"))
+    await console.shows("In all, it deletes 1 message")
     await console.submit("Delete message")
     await console.shows("50 retained messages")
 
@@ -56,5 +57,6 @@ async def test_the_console_shows_and_deletes_what_mqtt_clients_leave(console, cl
     await expect(console.row("Mappings", "state/#")).to_contain_text("Both ways")
     await console.photograph("mqtt-mappings")
     await console.press("Delete", console.row("Mappings", "state/#"))
+    await console.shows("It deletes no messages")
     await console.submit("Delete mapping")
     await console.shows("No mappings")

@@ -29,4 +29,4 @@ def test_a_script_needs_consent_to_drop_unsent_records(monkeypatch, capsys, word
     monkeypatch.setattr(mqtt, "change", lambda _work: pytest.fail("the mapping was changed"))
     with pytest.raises(click.UsageError, match="needs --yes"):
         mqtt.command.main([*words, "devices/#", "--topic", "commands"], standalone_mode=False)
-    assert "deletes 1 message" in capsys.readouterr().err
+    assert "deletes up to 1 message" in capsys.readouterr().err

@@ -12,7 +12,9 @@ from node.protocols.rabbitmq_import.definitions import Definition, DefinitionsFi
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.policy_json import policy_of
 from node.protocols.rabbitmq_import.report import ImportReport
+from quorumq import methods
 from quorumq.errors import QuorumqError
+from quorumq.v1.policies_pb2 import PreviewRemovalRequest
 from tests.deployments import vocabulary
 from tests.deployments.choices import Choices, Repertoire
 from tests.deployments.model import Bind, DeclareQueue, substituted
@@ -152,6 +154,11 @@ class Site:
                 records = self.client.admin.browse_records(queue.topic, queue.subscription)
                 bodies.update([one.record.value async for one in records])
         return bodies
+
+
+async def preview(client, **removal):
+    request = PreviewRemovalRequest(**removal)
+    return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
 
 
 async def import_file(client, file, **how):

@@ -8,10 +8,10 @@ from node.messaging.policies import impact as estimates
 from quorumq import Time, methods
 from quorumq.errors import FailedPrecondition, InvalidRequest
 from quorumq.v1 import admin_pb2 as admin
-from quorumq.v1 import policies_pb2 as pb
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1.records_pb2 import Record
 from tests.conformance.delivery_backends import with_client
+from tests.simulation.previews.site import preview
 
 pytestmark = pytest.mark.longer
 
@@ -28,11 +28,6 @@ async def unsettled(client, topic="work", subscription="queue"):
     await asyncio.sleep(2)
     described = await client.admin.describe_subscription(topic, subscription)
     return sum(one.backlog_records + one.leased_records for one in described.partitions)
-
-
-async def preview(client, **removal):
-    request = pb.PreviewRemovalRequest(**removal)
-    return (await client.policies._call(methods.PREVIEW_REMOVAL, request)).impact
 
 
 async def limit(client, pattern="^work$", length_max=2, **how):

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 
 from node.api.access.admission import Admission
 from node.api.access.exchange_rights import exchange_right
 from node.api.access.rules import AUTHENTICATED
+from node.api.admin.mqtt.requests import (
+    RetainedRequest,
+    check_retained,
+    mapping_rule,
+    qualified,
+    retained_rule,
+)
 from node.api.admin.mqtt.sessions import SessionAdmin
 from node.api.auth.permissions import Action, Permission
 from node.api.consent.guard import RequireConsent, guarded
 from node.api.context import RequestContext
-from node.base.filters.topic_filters import filter_fault
+from node.base.consent import counted_ends
 from node.base.rpc.call import Deadline
-from node.base.rpc.errors import bad_request
 from node.base.rpc.paging import after_of, page, page_size, token_of
 from node.messaging.mqtt.mappings.service import MappingService, identity
 from node.messaging.mqtt.message import MqttMessage
 from node.messaging.mqtt.retained.service import RetainedMessagePage, RetainedMessages
 from node.store.metadata.topics.model import RETAINED_TOPIC
 from quorumq.v1 import mqtt_pb2 as pb
-
-_RetainedRequest = pb.ListRetainedMessagesRequest | pb.DeleteRetainedMessagesRequest
-_MappingRequest = pb.SetMqttMappingRequest | pb.DeleteMqttMappingRequest
 
 
 class MqttAdminApi:
@@ -40,6 +42,7 @@ class MqttAdminApi:
         admission: Admission,
         require_consent: RequireConsent,
     ) -> None:
+        self._catalog = admission.catalog
         self._retained = retained
         self._mappings = mappings
         query = admission.query
@@ -54,18 +57,25 @@ class MqttAdminApi:
             partial(sessions.rule, Action.ADMIN),
         )
         self.list_retained_messages = admission.download(
-            "ListRetainedMessages", self._list_retained, partial(_retained_rule, Action.CONSUME)
+            "ListRetainedMessages", self._list_retained, partial(retained_rule, Action.CONSUME)
         )
         self.delete_retained_messages = change(
-            "DeleteRetainedMessages", self._delete_retained, partial(_retained_rule, Action.ADMIN)
+            "DeleteRetainedMessages",
+            guarded(require_consent, self._delete_retained),
+            partial(retained_rule, Action.ADMIN),
         )
-        self.set_mqtt_mapping = change("SetMqttMapping", self._set_mapping, _mapping_rule)
-        self.delete_mqtt_mapping = change("DeleteMqttMapping", self._delete_mapping, _mapping_rule)
+        self.set_mqtt_mapping = change(
+            "SetMqttMapping", guarded(require_consent, self._set_mapping), mapping_rule
+        )
+        self.delete_mqtt_mapping = change(
+            "DeleteMqttMapping", guarded(require_consent, self._delete_mapping), mapping_rule
+        )
         self.list_mqtt_mappings = query("ListMqttMappings", self._list_mappings, AUTHENTICATED)
 
     async def _list_retained(
         self, request: pb.ListRetainedMessagesRequest, context: RequestContext
     ) -> pb.ListRetainedMessagesResponse:
+        check_retained(request, context)
         found = await self._retained_page(request, context)
         bytes_max = request.payload_bytes_max if request.HasField("payload_bytes_max") else None
         return pb.ListRetainedMessagesResponse(
@@ -77,10 +87,12 @@ class MqttAdminApi:
     async def _delete_retained(
         self, request: pb.DeleteRetainedMessagesRequest, context: RequestContext
     ) -> pb.DeleteRetainedMessagesResponse:
-        if not request.topic_filter:
-            raise bad_request("topic_filter", "is required")
-        found = await self._retained_page(request, context)
+        check_retained(request, context)
         namespace = request.namespace
+        topic = self._catalog.topic_by_name(f"{namespace}/{RETAINED_TOPIC}")
+        ends = counted_ends(request.consent, topic.topic_id) if topic else None
+        end_offset = None if ends is None else ends.get(0, 0)
+        found = await self._retained_page(request, context, end_offset)
         names = [one.topic for one in found.messages]
         await self._retained.delete(namespace, names, Deadline.of(context))
         return pb.DeleteRetainedMessagesResponse(
@@ -89,29 +101,27 @@ class MqttAdminApi:
         )
 
     async def _retained_page(
-        self, request: _RetainedRequest, context: RequestContext
+        self, request: RetainedRequest, context: RequestContext, end_offset: int | None = None
     ) -> RetainedMessagePage:
-        if request.topic_filter and (fault := filter_fault(request.topic_filter)):
-            raise bad_request("topic_filter", fault)
-        request.namespace = context.resolve_namespace(request.namespace)
         return await self._retained.page(
             request.namespace,
             request.topic_filter,
             Deadline.of(context),
             after=after_of(request.page_token) or "",
             count_max=page_size(request.page_size),
+            end_offset=end_offset,
         )
 
     async def _set_mapping(
         self, request: pb.SetMqttMappingRequest, context: RequestContext
     ) -> pb.SetMqttMappingResponse:
-        stored = await self._mappings.set(_qualified(request.mapping, context), context)
+        stored = await self._mappings.set(qualified(request.mapping, context), context)
         return pb.SetMqttMappingResponse(mapping=stored)
 
     async def _delete_mapping(
         self, request: pb.DeleteMqttMappingRequest, context: RequestContext
     ) -> pb.DeleteMqttMappingResponse:
-        existed = await self._mappings.delete(_qualified(request.mapping, context), context)
+        existed = await self._mappings.delete(qualified(request.mapping, context), context)
         return pb.DeleteMqttMappingResponse(existed=existed)
 
     async def _list_mappings(
@@ -130,27 +140,6 @@ class MqttAdminApi:
             token=request.page_token,
         )
         return pb.ListMqttMappingsResponse(mappings=chosen, next_page_token=token)
-
-
-def _retained_rule(
-    action: Action, request: _RetainedRequest, context: RequestContext
-) -> Iterator[Permission]:
-    yield Permission(action, f"{context.resolve_namespace(request.namespace)}/{RETAINED_TOPIC}")
-
-
-def _mapping_rule(request: _MappingRequest, context: RequestContext) -> Iterator[Permission]:
-    """Requires `admin` on the whole namespace, because messages cross a mapping unchecked."""
-    yield Permission(Action.ADMIN, f"{_qualified(request.mapping, context).namespace}/*")
-
-
-def _qualified(mapping: pb.MqttMapping, context: RequestContext) -> pb.MqttMapping:
-    """Fills in the namespace, and makes the topic's name a full one."""
-    mapping.namespace = context.resolve_namespace_with_topic(
-        mapping.namespace, mapping.topic, "mapping.topic"
-    )
-    if mapping.topic and "/" not in mapping.topic:
-        mapping.topic = f"{mapping.namespace}/{mapping.topic}"
-    return mapping
 
 
 def _may_see(mapping: pb.MqttMapping, context: RequestContext) -> bool:

@@ -1,8 +1,8 @@
 // Creates MQTT mappings, and deletes them, sessions and retained messages.
 
 import { openForm } from "../components/form.js";
-import { mqtt } from "../lib/api.js";
-import { confirmRemoval } from "./impact.js";
+import { mqtt, policies } from "../lib/api.js";
+import { applyOrAsk, confirmRemoval } from "./impact.js";
 
 /** @param {Api.MqttSession} session */
 export function deleteSession({ namespace, client_id }) {
@@ -21,15 +21,17 @@ export function deleteSession({ namespace, client_id }) {
 /** @param {string} namespace
  * @param {string} topic */
 export function deleteRetained(namespace, topic) {
-  openForm({
+  const request = { namespace, topic_filter: topic };
+  const wording = {
     title: `Delete the retained message of ${topic}`,
     explanation: "New subscribers no longer receive it. The present ones are not told.",
     submit: "Delete message",
-    danger: true,
-    async run() {
-      await mqtt("DeleteRetainedMessages", { namespace, topic_filter: topic });
-      return `Deleted the retained message of ${topic}.`;
-    },
+  };
+  return confirmRemoval({ delete_retained_messages: request }, wording, async (consent) => {
+    const { deleted_count } = await mqtt("DeleteRetainedMessages", { ...request, consent });
+    return deleted_count
+      ? `Deleted the retained message of ${topic}.`
+      : `Deleted nothing, because the retained message of ${topic} was replaced or is gone.`;
   });
 }
 
@@ -70,23 +72,31 @@ export function createMapping() {
     fields: MAPPING_FIELDS,
     initial: { kind: "topic", direction: "MQTT_DIRECTION_BOTH", qos: 1 },
     submit: "Create mapping",
-    async run({ kind, target, ...mapping }) {
-      await mqtt("SetMqttMapping", { mapping: { ...mapping, [kind]: target } });
-      return `Mapped ${mapping.topic_filter} to ${target}.`;
+    async run({ kind, target, ...fields }) {
+      const mapping = { ...fields, [kind]: target };
+      // The direction IN ends the way out of a mapping that exists, as its deletion would.
+      const preview = async () =>
+        fields.direction === "MQTT_DIRECTION_IN"
+          ? (await policies("PreviewRemoval", { delete_mqtt_mapping: { mapping } })).impact
+          : undefined;
+      const change = (/** @type {string} */ consent) =>
+        mqtt("SetMqttMapping", { mapping, consent });
+      const success = `Mapped ${fields.topic_filter} to ${target}.`;
+      return applyOrAsk({ preview, change }, await preview(), target, success);
     },
   });
 }
 
 /** @param {Api.MqttMapping} mapping */
 export function deleteMapping({ namespace, topic_filter, topic, exchange }) {
-  openForm({
+  const request = { mapping: { namespace, topic_filter, topic, exchange } };
+  const wording = {
     title: `Delete the mapping of ${topic_filter}`,
     explanation: "Messages no longer cross it. Those that wait to go out to clients are skipped.",
     submit: "Delete mapping",
-    danger: true,
-    async run() {
-      await mqtt("DeleteMqttMapping", { mapping: { namespace, topic_filter, topic, exchange } });
-      return `Deleted the mapping of ${topic_filter}.`;
-    },
+  };
+  return confirmRemoval({ delete_mqtt_mapping: request }, wording, async (consent) => {
+    await mqtt("DeleteMqttMapping", { ...request, consent });
+    return `Deleted the mapping of ${topic_filter}.`;
   });
 }

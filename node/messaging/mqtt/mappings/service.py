@@ -113,6 +113,12 @@ class MappingService:
         await self._store(mapping, inbound=None, outbound=None, call=call)
         return existed
 
+    async def outbound_topic(self, mapping: pb.MqttMapping, deadline: Deadline) -> str:
+        """Returns the topic in which records wait to go out through the stored mapping, if any."""
+        check_mapping(mapping)
+        await self.objects.refresh(deadline)
+        return self._by_identity().get(identity(mapping), pb.MqttMapping()).outbound_topic
+
     def _by_identity(self) -> dict[str, pb.MqttMapping]:
         """Returns all mappings, with the inbound and outbound filter of each joined."""
         mappings: dict[str, pb.MqttMapping] = {}

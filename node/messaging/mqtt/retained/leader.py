@@ -121,7 +121,6 @@ class _IndexedTopic:
     async def _matching(self, request: ReadRetainedRequest) -> tuple[list[IndexEntry], bytes]:
         """Returns the entries of one page, and the name after which the next page begins. That name
         is empty on the last page. Expired entries are removed on the way."""
-        topic_filter = request.topic_filter
         now_ms = self._now_ms()
         matches: list[IndexEntry] = []
         expired: list[bytes] = []
@@ -133,7 +132,7 @@ class _IndexedTopic:
             last_name = entry.name
             if 0 < entry.expires_at_ms <= now_ms:
                 expired.append(last_name)
-            elif not topic_filter or matches_topic(topic_filter, last_name.decode()):
+            elif _is_selected(entry, request):
                 matches.append(entry)
                 size += entry.record_bytes
             await pause_if_due(owner=self._lock)
@@ -160,6 +159,12 @@ def _candidates(index: RetainedIndex, request: ReadRetainedRequest) -> Iterator[
     exact_names = request.names or [topic_filter]
     names = (name.encode() for name in exact_names if name > request.after)
     return filter(None, map(index.get, names))
+
+
+def _is_selected(entry: IndexEntry, request: ReadRetainedRequest) -> bool:
+    if request.HasField("end_offset") and entry.offset >= request.end_offset:
+        return False
+    return not request.topic_filter or matches_topic(request.topic_filter, entry.name.decode())
 
 
 def _is_topic_name(key: bytes) -> bool:

@@ -146,17 +146,23 @@ class RetainedMessages:
         after: str = "",
         count_max: int = PAGE_MESSAGES,
         names: Sequence[str] = (),
+        end_offset: int | None = None,
     ) -> RetainedMessagePage:
         """Returns up to about 1 MiB of matching messages, and sees all that were stored earlier.
 
         Up to PAGE_MESSAGES sorted `names` can take the place of the filter, which is then empty.
+        `end_offset` leaves out the messages that were stored at or after it.
         """
         name = f"{namespace}/{RETAINED_TOPIC}"
         if self._catalog.topic_by_name(name) is None:
             await self.routing.barrier.catch_up(deadline)
         if (topic := self._catalog.topic_by_name(name)) is not None:
             request = ReadRetainedRequest(
-                topic_filter=topic_filter, after=after, count_max=count_max, names=names
+                topic_filter=topic_filter,
+                after=after,
+                count_max=count_max,
+                names=names,
+                end_offset=end_offset,
             )
             with ignoring("TOPIC_NOT_FOUND"):
                 page = await self._read(topic, request, deadline)
