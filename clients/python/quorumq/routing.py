@@ -149,6 +149,7 @@ class Routing(ServiceCalls):
         placement: Literal["shared", "dedicated"] | None = None,
         prefers_shared: bool = False,
         allow_data_loss: bool = False,
+        consent: bytes = b"",
         **settings: int | timedelta | str | None,
     ) -> queues_pb2.DeclareQueueResponse:
         """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
@@ -161,6 +162,7 @@ class Routing(ServiceCalls):
             partitions, replication_factor, placement: Settings of the topic that stores the queue.
             prefers_shared: Whether to use shared placement where possible, unless `placement` or a
                 policy decides.
+            consent: That of a preview, which allows only the loss that it reported.
             allow_data_loss: Whether `policy` may delete messages of an existing queue. Otherwise
                 that raises FailedPrecondition.
             **settings: Fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
@@ -181,6 +183,7 @@ class Routing(ServiceCalls):
             shared=None if placement is None else placement == "shared",
             prefers_shared=prefers_shared,
             allow_data_loss=allow_data_loss,
+            consent=consent,
         )
         response = await self._call(methods.DECLARE_QUEUE, request)
         if not response.already_existed:

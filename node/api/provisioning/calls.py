@@ -30,7 +30,7 @@ from node.api.provisioning.listing import SQS_ATTRIBUTE, ResourceListing
 from node.api.provisioning.preview import CallPreview
 from node.api.provisioning.trial import CallTrial, effects_rule
 from node.api.queues.calls import Queue, QueueApi, QueueChange, QueueSpec
-from node.base.consent import refuse_data_loss
+from node.base.consent import require_consent
 from node.base.rpc.call import Deadline
 from node.base.rpc.errors import RequestRefused, ignoring
 from node.log.topics import AdminTopics
@@ -168,7 +168,7 @@ class ProvisioningApi:
         if request.validate_only:
             return current, await self._preview.of_resource(request, context)
         if not request.allow_data_loss:
-            refuse_data_loss(await self._preview.of_resource(request, context), "this change")
+            require_consent(request, await self._preview.of_resource(request, context))
         return current, None
 
     def _find(self, wanted: pb.Resource, context: RequestContext) -> pb.Resource | None:

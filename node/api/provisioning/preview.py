@@ -51,7 +51,8 @@ class CallPreview:
                 if request.fails_if_refused:
                     raise
         report = (await plan.estimate(counts_own_settings=True)).report
-        response = pb.PreviewCallsResponse(impact=report.concluded(), routes=report.routes)
+        impact = report.concluded(planned=plan.new_ids)
+        response = pb.PreviewCallsResponse(impact=impact, routes=report.routes)
         for key, resource in report.affected().items():
             response.resources.add(impact=resource, is_endangered=key in report.endangered)
         return response
@@ -92,6 +93,7 @@ class _Plan:
         self._context = context
         self._deadline = deadline
         self._catalog = PlannedCatalog(policies.router.catalog)
+        self.new_ids = self._catalog.new_ids
         self._present_queues = QueueDirectory(policies.router.catalog)
         self._now_ms = policies.wall_ms()
         self._namespaces: set[str] = set()  # in which the calls may affect any queue

@@ -15,6 +15,7 @@ from node.cli.definitions.state import ClusterState
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.session import ask, change, confirm, current_output, run, yes_option
+from node.protocols.definitions.planner import Accepted
 
 _REPEAT = "a part may have been applied, and repeating the command completes it"
 _file_argument = click.argument("file", type=click.File("rb"))
@@ -99,7 +100,8 @@ def apply(
 
 
 def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:
-    """Compares again, because an answer covers only what was shown before the question."""
+    """Compares again. The broker would refuse a greater loss too, but only after the changes
+    that precede it."""
     now = run(source.compare)
     if now.exceeds(shown.lost_messages):
         print_losses(now.planner)
@@ -108,8 +110,9 @@ def _refuse_further_losses(source: DefinitionsSource, shown: Outcome) -> None:
 
 
 def _make_changes(source: DefinitionsSource, trial: Outcome, *, yes: bool) -> None:
+    accepted = Accepted.ANYTHING if yes else Accepted.AS_SHOWN
     try:
-        outcome = change(lambda client: source.apply(client, trial, allows_any_loss=yes))
+        outcome = change(lambda client: source.apply(client, trial, accepted=accepted))
     except failures.CommandFailed as failure:
         failure.message += f"; {_REPEAT}"
         if failure.exit_code == failures.UNAVAILABLE:

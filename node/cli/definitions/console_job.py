@@ -15,11 +15,13 @@ import resource
 import sys
 from typing import Any, cast
 
+from node.base.consent import parsed
 from node.cli.definitions.display import changed_settings, label, omission_comments, summary
 from node.cli.definitions.document import dump
 from node.cli.definitions.source import LATE_LOSS, DefinitionsSource, Outcome
 from node.cli.definitions.state import ClusterState
 from node.cli.framework.failures import CommandFailed
+from node.protocols.definitions.planner import Accepted
 from node.protocols.http.definitions import CPU_S_MAX, MEMORY_BYTES_MAX, framed, read_frame
 from node.protocols.http.rabbitmq.local_client import ServiceClient
 from node.v1.definitions_jobs_pb2 import DefinitionsJob, FromJob, ToJob
@@ -81,8 +83,9 @@ async def _import(client: Client, job: DefinitionsJob) -> dict[str, Any]:
         return preview
     if not _covers(job.confirmed_digest, preview["digest"], trial):
         return preview | {"is_outdated": True}
+    accepted = Accepted.AS_SHOWN if ":" in job.confirmed_digest else Accepted.ANY_NUMBER
     try:
-        outcome = await source.apply(client, trial)
+        outcome = await source.apply(client, trial, accepted=accepted)
     except QuorumqError as error:
         return _report(problems=[f"{error.message}; {_REPEAT}"]) | {"is_applied": True}
     return _described(outcome) | {"is_applied": True}
@@ -109,7 +112,10 @@ def _described(outcome: Outcome) -> dict[str, Any]:
         for item, one in changes
     ]
     counts = ",".join(str(count) for _, count in sorted(outcome.lost_messages.items()))
-    confirmed = [[item for item, _ in changes], rows, sorted(item for item, _ in planner.losses)]
+    losing = sorted(item for item, _ in planner.losses)
+    # The ids tell a queue from one that has replaced it since the preview.
+    ids = sorted({key for one in planner.shown.values() for key in parsed(one.consent).resources})
+    confirmed = [[item for item, _ in changes], rows, losing, ids]
     return _report(outcome.problems) | {
         "summary": summary(planner),
         "changes": rows[:_ROWS_MAX],

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from node.base.impact_text import add_up
 from node.store.metadata.topics.model import namespace_of
 from node.v1.provisioning_pb2 import Resource
 from quorumq import Client, methods
+from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
+from quorumq.v1.policies_pb2 import PolicyImpact, PreviewRemovalRequest, ResourceImpact
 from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
 
@@ -17,6 +20,25 @@ async def contents(client: Client, *resources: Resource) -> PolicyImpact:
     affected = [one for one in counted if one.deleted_messages or one.is_incomplete]
     impact = PolicyImpact()
     add_up(impact, affected)
+    return impact
+
+
+async def deletion_impact(client: Client, value: Resource, **removal: Any) -> PolicyImpact:
+    """Returns the contents of a resource with the consent for its deletion, which is given as a
+    field of PreviewRemovalRequest. A node of an older release offers none."""
+    try:
+        response = await client.admin._call(
+            methods.PREVIEW_REMOVAL, PreviewRemovalRequest(**removal)
+        )
+    except FeatureNotEnabled:
+        return await contents(client, value)
+    previewed = response.impact
+    # This count has the sizes, and the history in the topic that a queue takes along.
+    impact = await contents(client, value)
+    if previewed.deleted_messages > impact.deleted_messages or previewed.incomplete_resources:
+        return previewed
+    impact.consent = previewed.consent
+    impact.unlimited_consent = previewed.unlimited_consent
     return impact
 
 

@@ -17,11 +17,12 @@ from node.api.provisioning import rules
 from node.base.impact_text import described_loss
 from node.base.rpc.provisioning_methods import PUT_RESOURCE
 from node.cli.definitions import sections as s
-from node.cli.definitions.contents import contents, deletion_of
+from node.cli.definitions.contents import contents, deletion_impact, deletion_of
 from node.cli.definitions.resource_forms import redeclared, with_stored_spelling, write_queue
 from node.cli.definitions.resource_settings import merged_resource
 from node.cli.definitions.state import ClusterState
 from node.messaging.mqtt.mappings.service import SUBSCRIPTION as MAPPING_SUBSCRIPTION
+from node.protocols.definitions.ordering import planned_call
 from node.protocols.definitions.planner import (
     REFUSALS,
     Change,
@@ -75,7 +76,6 @@ class ResourceKind(Kind[Resource]):
                 return None
             _refuse_fewer_partitions(current, wanted)
         request = PutResourceRequest(resource=wanted, id=current.id if current else "")
-        request.allow_data_loss = True  # The planner runs only changes whose loss is accepted.
         run = partial(self.client.admin._call, PUT_RESOURCE, request)
         shown = _with_kept_storage(current, wanted) if current else wanted
         check = partial(self._estimate_loss, current, request)
@@ -110,8 +110,9 @@ class ResourceKind(Kind[Resource]):
             else:
                 await call(methods.DELETE_QUEUE, request)
 
-        check = partial(_loss_of_all, self.client, value)
-        return Change("removed", delete, check, requests=[request], drops_storage=True)
+        name = planned_call(request).WhichOneof("request") or ""  # A preview has the same field.
+        count = partial(deletion_impact, self.client, value, **{name: request})
+        return Change("removed", delete, count=count, requests=[request], drops_storage=True)
 
 
 @dataclass(eq=False)
@@ -184,10 +185,6 @@ def _own_risks(current: Resource, wanted: Resource) -> list[str]:
     }
     changed = rules.storage_changes(current, wanted) + rules.delivery_changes(current, wanted)
     return [name for name in changed if is_risky.get(name)]
-
-
-async def _loss_of_all(client: Client, *resources: Resource) -> Loss | None:
-    return loss_of(await contents(client, *resources))
 
 
 class NativePolicyKind(PolicyKind):
@@ -276,7 +273,9 @@ class MappingKind(Kind[MqttMapping]):
         if not value.outbound_topic:
             return change
         outbox = Resource(topic=value.outbound_topic, subscription=MAPPING_SUBSCRIPTION)
-        return replace(change, check=partial(_loss_of_all, self.client, outbox), drops_storage=True)
+        deletion = mqtt_pb2.DeleteMqttMappingRequest(mapping=value)
+        count = partial(deletion_impact, self.client, outbox, delete_mqtt_mapping=deletion)
+        return replace(change, count=count, drops_storage=True)
 
 
 class NativeUserKind(UserKind):
@@ -308,7 +307,7 @@ class NativeUserKind(UserKind):
             await self._everything.load_resources(self.client)
         queues = self._everything.sections[s.QUEUES].values()
         sessions = (queue for queue in queues if queue.session_user == user)
-        return await _loss_of_all(self.client, *sessions)
+        return loss_of(await contents(self.client, *sessions))
 
 
 @dataclass(eq=False)

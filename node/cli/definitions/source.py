@@ -20,7 +20,14 @@ from node.cli.definitions.file import Definitions
 from node.cli.definitions.kinds import RedeclaredQueues
 from node.cli.definitions.trial import refused_changes
 from node.cli.framework import failures
-from node.protocols.definitions.planner import Conflict, Item, Planner, Selection, everything
+from node.protocols.definitions.planner import (
+    Accepted,
+    Conflict,
+    Item,
+    Planner,
+    Selection,
+    everything,
+)
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
     FILE_BYTES_MAX,
@@ -151,13 +158,15 @@ class DefinitionsSource:
         return outcome
 
     async def apply(
-        self, client: Client, trial: Outcome, *, allows_any_loss: bool = False
+        self, client: Client, trial: Outcome, *, accepted: Accepted = Accepted.AS_SHOWN
     ) -> Outcome:
         """Accepts the losses and removals of the trial. Other changes are estimated again."""
-        accepted = {item for item, _ in trial.planner.losses}
+        losing = {item for item, _ in trial.planner.losses}
         planner = Planner(
             is_dry_run=False,
-            may_lose=lambda item: allows_any_loss or item in accepted,
+            may_lose=lambda item: accepted is Accepted.ANYTHING or item in losing,
+            accepted=accepted,
+            shown=dict(trial.planner.shown),
             on_progress=ProgressLines("made", len(trial.planner.changes)),
             selects=trial.planner.selects,
         )

@@ -13,6 +13,7 @@ from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.output import Output, shown, table
 from node.cli.framework.session import confirm, current_output, run, yes_option
+from node.protocols.definitions.planner import Item
 from node.protocols.rabbitmq_import.applying import TopologyImporter
 from node.protocols.rabbitmq_import.definitions import (
     FILE_BYTES_MAX,
@@ -21,6 +22,7 @@ from node.protocols.rabbitmq_import.definitions import (
 )
 from node.protocols.rabbitmq_import.plan import ImportPlan
 from node.protocols.rabbitmq_import.report import ImportFinding, ImportItem, ImportReport
+from quorumq.v1.policies_pb2 import PolicyImpact
 
 _NAMES_SHOWN = 10
 
@@ -59,13 +61,15 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
         plan = ImportPlan(definitions, report, with_users=with_users)
     except InvalidDefinitions as error:
         raise failures.bad_input(str(error)) from error
+    previews: dict[Item, PolicyImpact] = {}
     importer = partial(
         TopologyImporter,
         plan=plan,
         report=report,
         is_dry_run=dry_run,
         allow_data_loss=yes,
-        confirmed=set() if dry_run else _confirmed_losses(plan, yes=yes),
+        confirmed=set() if dry_run else _confirmed_losses(plan, previews, yes=yes),
+        shown=previews,
     )
     try:
         run(lambda client: importer(client).run(), changes=not dry_run)
@@ -84,26 +88,37 @@ def rabbitmq(file: BinaryIO, dry_run: bool, vhost: str | None, with_users: bool,
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")
 
 
-def _confirmed_losses(plan: ImportPlan, *, yes: bool) -> set[ImportItem]:
-    """Says what the import would delete, asks, and returns those items. Raises click.Abort."""
+def _confirmed_losses(
+    plan: ImportPlan, previews: dict[Item, PolicyImpact], *, yes: bool
+) -> set[ImportItem]:
+    """Says what the import would delete, asks, and returns those items. It adds their previews
+    to `previews`. Raises click.Abort."""
     can_confirm = yes or sys.stdin.isatty()
     if not can_confirm:
         return set()
-    losses = _losses_of(plan)
+    losses = _losses_of(plan, previews)
     for item, loss in losses:
         failures.warn(f"{item.kind} {shown(item.name)} in {shown(item.vhost)} {loss}")
     if losses and not yes:
         confirm(yes, "deleting data", "Import the definitions and delete this data?")
-        if not set(_losses_of(plan)) <= set(losses):  # An answer covers only what was shown.
+        # The broker would refuse a greater loss too, but only after the changes before it.
+        if not set(_losses_of(plan, {})) <= set(losses):
             text = "nothing was changed, because the import would no longer delete what was shown"
             raise failures.CommandFailed("OPERATION_CONFLICT", text)
     return {item for item, _ in losses}
 
 
-def _losses_of(plan: ImportPlan) -> list[tuple[ImportItem, str]]:
+def _losses_of(
+    plan: ImportPlan, previews: dict[Item, PolicyImpact]
+) -> list[tuple[ImportItem, str]]:
     trial = ImportReport()
     importer = partial(
-        TopologyImporter, plan=plan, report=trial, is_dry_run=True, allow_data_loss=True
+        TopologyImporter,
+        plan=plan,
+        report=trial,
+        is_dry_run=True,
+        allow_data_loss=True,
+        shown=previews,
     )
     run(lambda client: importer(client).run())
     return trial.losses

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from node.base.consent import offer_consent, shown_resource
 from node.base.impact_text import ALREADY_ACCEPTED, add_up
@@ -74,8 +74,11 @@ class ImpactReport:
                 affected[key] = resource
         return affected
 
-    def concluded(self) -> pb.PolicyImpact:
-        """Returns the totals and the warnings. Call it once, after the last answer."""
+    def concluded(self, planned: Container[str] = ()) -> pb.PolicyImpact:
+        """Returns the totals and the warnings. Call it once, after the last answer.
+
+        The consent cannot name the `planned` resources, which get other ids when they are created.
+        """
         impact = self.impact
         affected = self.affected()
         add_up(impact, list(affected.values()))
@@ -90,5 +93,6 @@ class ImpactReport:
             key: shown_resource(resource, is_endangered=key in self.endangered)
             for key, resource in affected.items()
         }
-        offer_consent(impact, {key: one for key, one in shown.items() if one.ByteSize()})
+        losing = {key: one for key, one in shown.items() if one.ByteSize()}
+        offer_consent(impact, losing, unnamed=planned)
         return impact

@@ -107,6 +107,9 @@ async def schedule_changes(routing: Routing, trial: Planner) -> None:
     ]
     trial.losses = search.losses + others
     trial.schedule = search.schedule
+    for item in replaced - {item for item, _ in others}:
+        trial.shown.pop(item, None)
+    trial.shown.update(search.shown)
 
 
 class _Search:
@@ -115,6 +118,8 @@ class _Search:
     def __init__(self, routing: Routing, steps: list[_Step]) -> None:
         self.schedule = Schedule()
         self.losses: list[tuple[Item, Loss]] = []
+        # For each change of settings that has a part in a loss, the preview of the state after it.
+        self.shown: dict[Item, PolicyImpact] = {}
         self.has_met_old_node = False  # whose previews ignore settings such as compaction
         self._routing = routing
         self._steps = steps
@@ -211,6 +216,8 @@ class _Search:
             self.losses.append((item, Loss(described_loss(impact), impact)))
         if added or (self.losses and state.impact.incomplete_resources):
             self.schedule.losing.update(step.items)
+            if step.stage is not _Stage.REMOVAL:  # A deletion has the count of its own messages.
+                self.shown.update(dict.fromkeys(step.items, state.impact))
 
     def _worse(self, state: PreviewCallsResponse) -> list[PreviewedResource]:
         """Returns the resources that lose more than has been announced."""

@@ -1,7 +1,9 @@
 """Compares definitions with a cluster, and makes the changes or only lists them.
 
 A `Kind` compares one wanted definition with the existing one, and returns a `Change`. The `Planner`
-runs the changes. A `Loss` describes the messages that a change may delete.
+runs the changes. A `Loss` describes the messages that a change may delete. A dry run keeps the
+preview of each such change, and the real run passes its consent on to the broker, which refuses the
+change if it would by then remove more (node/base/consent.py).
 
 Nothing is remembered between runs, so a run that was interrupted at any point can be repeated.
 """
@@ -12,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
 
@@ -70,6 +73,14 @@ class Loss(NamedTuple):
         return impact.deleted_messages + impact.held_messages + impact.dead_lettered_messages
 
 
+class Accepted(Enum):
+    """States which losses the requests of a real run allow."""
+
+    AS_SHOWN = auto()
+    ANY_NUMBER = auto()  # of messages, in the queues and topics that were shown
+    ANYTHING = auto()
+
+
 class Conflict(Exception):
     """Reports, in a sentence, why an item cannot become what is wanted."""
 
@@ -87,9 +98,12 @@ class Change:
     # The definition as it is and as it is wanted, for a description of an update.
     versions: tuple[object, object] | None = None
     # What `run` sends, so that rights and quotas can be checked for all changes together.
+    # The planner adds the consent to these messages before it calls `run`.
     requests: Sequence[Message] = ()
     # It also deletes the messages that arrive after `check`, so it always needs a confirmation.
     drops_storage: bool = False
+    # The broker's preview of such a deletion, in place of `check`. Even an empty one has a consent.
+    count: Callable[[], Awaitable[PolicyImpact]] | None = None
     # The part of the change that new resources depend on, in case the rest has to wait for them.
     preparation: Change | None = None
 
@@ -139,6 +153,9 @@ class Planner:
     is_dry_run: bool
     # A change that may delete messages is left out unless this accepts its item.
     may_lose: Callable[[Item], bool]
+    accepted: Accepted = Accepted.AS_SHOWN
+    # The previews whose consent the changes carry. A dry run fills it, and a real run reads it.
+    shown: dict[Item, PolicyImpact] = field(default_factory=dict)
     on_progress: Callable[[Item], None] = lambda _item: None
     selects: Selection = everything
     changes: list[tuple[Item, Change]] = field(default_factory=list)
@@ -228,20 +245,44 @@ class Planner:
         may_lose = self.may_lose(item) or item in self.schedule.losing
         if item in self._postponed:
             if change.preparation and item in self.schedule.prepared:
-                await change.preparation.run()
+                await self._run(item, change.preparation)
             self._postponed[item].append(change)
             return True
         # A real run needs no check if a loss is accepted anyway.
-        if change.check is not None and (self.is_dry_run or not may_lose):
-            loss = await change.check()
+        if self.is_dry_run or not may_lose:
+            loss = await self._check(item, change)
             if loss is not None:
                 self.losses.append((item, loss))
                 if not self.is_dry_run:
                     return False
         if not self.is_dry_run:
-            await change.run()
+            await self._run(item, change)
         self._record(item, change)
         return True
+
+    async def _check(self, item: Item, change: Change) -> Loss | None:
+        if change.count is not None:
+            impact = await change.count()
+            self.shown.setdefault(item, impact)
+            return loss_of(impact)
+        loss = None if change.check is None else await change.check()
+        if loss is not None and self.is_dry_run:
+            self.shown[item] = loss.impact or PolicyImpact(may_delete_data=True)
+        return loss
+
+    async def _run(self, item: Item, change: Change) -> None:
+        """Without a preview, the requests carry no consent, and the broker allows no loss."""
+        impact = self.shown.get(item, PolicyImpact())
+        is_from_older_node = impact.may_delete_data and not impact.consent
+        permit: dict[str, bool | bytes] = {"consent": impact.consent}
+        if self.accepted is Accepted.ANYTHING or is_from_older_node:
+            permit = {"allow_data_loss": True}
+        elif self.accepted is Accepted.ANY_NUMBER:
+            permit = {"consent": impact.unlimited_consent}
+        for request in change.requests:
+            for name in permit.keys() & request.DESCRIPTOR.fields_by_name.keys():
+                setattr(request, name, permit[name])
+        await change.run()
 
     def _leaves_out(self, item: Item) -> bool:
         """Returns whether the schedule omits the item, and then records the loss that it avoids."""

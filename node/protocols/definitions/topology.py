@@ -80,8 +80,13 @@ class PolicyKind(Kind[Policy]):
         return replace(change, preparation=self._storing(current, interim))
 
     def _storing(self, current: Policy | None, wanted: Policy) -> Change:
-        store = partial(self.store, wanted, allow_data_loss=True)
-        return put(current, wanted, store, requests=[policies_pb2.SetPolicyRequest(policy=wanted)])
+        request = policies_pb2.SetPolicyRequest(policy=wanted)
+        return put(current, wanted, partial(self.send, request), requests=[request])
+
+    async def send(self, request: policies_pb2.SetPolicyRequest) -> policies_pb2.SetPolicyResponse:
+        return await self.store(
+            request.policy, allow_data_loss=request.allow_data_loss, consent=request.consent
+        )
 
     async def store(self, policy: Policy, **how: Any) -> policies_pb2.SetPolicyResponse:
         try:
@@ -96,7 +101,6 @@ class PolicyKind(Kind[Policy]):
             namespace=value.namespace,
             name=value.name,
             is_operator=value.is_operator,
-            allow_data_loss=True,
         )
 
         async def delete(*, validate_only: bool) -> Loss | None:

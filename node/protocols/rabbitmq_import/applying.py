@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Protocol
 
 from node.api.exchanges import sns_bindings
@@ -22,6 +22,7 @@ from node.protocols.amqp.vhosts import namespace_of, vhost_of
 from node.protocols.definitions.acl_order import replace_acls
 from node.protocols.definitions.ordering import schedule_changes
 from node.protocols.definitions.planner import (
+    Accepted,
     Conflict,
     Item,
     Loss,
@@ -48,6 +49,7 @@ from quorumq import errors
 from quorumq.policies import Policies
 from quorumq.routing import Routing
 from quorumq.security import Security
+from quorumq.v1.policies_pb2 import PolicyImpact
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.routing_pb2 import ExchangeInfo
 from quorumq.v1.security_pb2 import AclAction, AclEntry, GrantAccessRequest
@@ -77,7 +79,8 @@ class TopologyImporter:
     A dry run compares the plan with the cluster in the same way, but leaves out the changes.
 
     Without `allow_data_loss`, a change that would delete existing data is left out, unless it is
-    `confirmed`. Without `redeclare`, existing queues keep their arguments, as they do in RabbitMQ.
+    `confirmed`. A dry run adds its previews to `shown`, and a real run removes no more than these
+    have counted. Without `redeclare`, existing queues keep their arguments, as they do in RabbitMQ.
     """
 
     client: BrokerClient
@@ -87,6 +90,7 @@ class TopologyImporter:
     is_dry_run: bool
     allow_data_loss: bool = False
     confirmed: Collection[ImportItem] = ()
+    shown: dict[Item, PolicyImpact] = field(default_factory=dict)
     redeclare: Redeclare | None = None
 
     async def run(self, planner: Planner | None = None) -> None:
@@ -94,6 +98,8 @@ class TopologyImporter:
         self._planner = planner or Planner(
             is_dry_run=self.is_dry_run,
             may_lose=lambda item: self.allow_data_loss or ImportItem(*item) in self.confirmed,
+            accepted=Accepted.ANYTHING if self.allow_data_loss else Accepted.AS_SHOWN,
+            shown=self.shown,
         )
         try:
             await self._refuse_during_upgrade()
@@ -126,6 +132,7 @@ class TopologyImporter:
             await trial._import_topology()
             refused = {item: loss for item, loss in planner.losses if not may_lose(item)}
             if refused.keys() <= left_out.keys():
+                self.shown.update(planner.shown | self.shown)  # What the user has seen prevails.
                 # A dry run makes no change, and so has none to postpone.
                 return replace(
                     Schedule() if self.is_dry_run else planner.schedule, left_out=left_out

@@ -79,13 +79,13 @@ class DeclaredQueues(Kind[QueueInfo]):
         return queue
 
     async def change(self, current: QueueInfo | None, wanted: QueueInfo) -> Change | None:
-        declare = partial(self._declare, wanted)
         request = DeclareQueueRequest(
             name=wanted.name,
             namespace=wanted.namespace,
             config=wanted.config,
             policy=wanted.policy if wanted.HasField("policy") else None,
         )
+        declare = partial(self._declare, wanted, request)
         if current is None:
             return Change("created", declare, requests=[request])
         wanted.config.selector = current.config.selector  # The file has no way to state it.
@@ -105,14 +105,15 @@ class DeclaredQueues(Kind[QueueInfo]):
         is_same = declared_arguments(recorded) == declared_arguments(current.config)
         return None if is_same else Change("updated", declare, requests=[request])
 
-    async def _declare(self, wanted: QueueInfo) -> None:
+    async def _declare(self, wanted: QueueInfo, request: DeclareQueueRequest) -> None:
         declare = partial(
             self.routing.declare_queue,
             wanted.name,
             namespace=wanted.namespace,
             policy=wanted.policy if wanted.HasField("policy") else None,
             prefers_shared=True,
-            allow_data_loss=True,  # The planner has obtained consent to the loss.
+            allow_data_loss=request.allow_data_loss,
+            consent=request.consent,
         )
         try:
             stored = (await declare(config=wanted.config)).queue.config

@@ -151,13 +151,17 @@ class PolicyImporter:
                 self._planner.unchanged["policy"] += 1
                 return True
 
+        request = pb.SetPolicyRequest(policy=policy)
+
         async def store() -> None:
-            stored = (await self._kind.store(policy, allow_data_loss=True)).policy
+            stored = (await self._kind.send(request)).policy
             if matched_kinds(stored) != planned.kinds:
                 problem = "It also matches types of queues that lack one of its keys."
                 self._report.note(item, problem, "Import again when all nodes are upgraded.")
 
-        return await self._planner.carry_out(Item(*item), replace(change, run=store))
+        return await self._planner.carry_out(
+            Item(*item), replace(change, run=store, requests=[request])
+        )
 
     async def _folded_alternate_exchange(self, item: ImportItem, namespace: str) -> str | None:
         policy, _ = await self._to_fold(item, namespace, ResourceKind.EXCHANGE)

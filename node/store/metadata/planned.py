@@ -42,6 +42,7 @@ class PlannedCatalog(TopicCatalog):
         self._new_queues: dict[str, StoredObject] = {}  # by key and by subscription id
         self._new_owners: dict[str, StoredObject] = {}  # of new topics, by their ids
         self._planned_exchanges: dict[tuple[str, str], StoredExchange | None] = {}
+        self.new_ids: set[str] = set()  # of the topics and subscriptions that were added
         self._planned_bindings: dict[tuple[str, str], dict[int, StoredBinding]] = {}
 
     # --- planning --------------------------------------------------------------------------------
@@ -96,6 +97,7 @@ class PlannedCatalog(TopicCatalog):
             created_at_ms=self.counters.wall_ms + 1,
         )
         self._new_topics[name] = topic
+        self.new_ids.add(topic.topic_id)
         self.put(topic)
         return topic
 
@@ -113,6 +115,7 @@ class PlannedCatalog(TopicCatalog):
             created_at_ms=0,
         )
         self._new_subscriptions.setdefault(topic.number, {})[name] = row
+        self.new_ids.add(row.subscription_id)
         self.put(row)
         return row
 

@@ -120,7 +120,7 @@ class Site:
         """Confirms the preview of a file, and returns its impacts."""
         source = DefinitionsSource(json.dumps(file).encode(), "file", prunes=prunes)
         trial = await source.compare(self.client)
-        outcome = await source.apply(self.client, trial, allows_any_loss=True)
+        outcome = await source.apply(self.client, trial)
         assert outcome.planner.refusals == []
         return [loss.impact for _, loss in trial.planner.losses]
 
