@@ -81,13 +81,14 @@ def _read_file(path: Path) -> Mapping[str, object]:
 
 def _flatten(content: Mapping[str, object], path: Path) -> dict[str, object]:
     """Replaces each of FILE_TABLES by the settings that it contains."""
+    known = {setting.name for setting in SETTINGS}
     settings = {key: value for key, value in content.items() if key not in FILE_TABLES}
     for name in FILE_TABLES:
         entries = content.get(name, {})
         if not isinstance(entries, dict):
             raise ConfigError(name, f"must be a table, written [{name}]", str(path))
         for key, value in entries.items():
-            if any(setting.name == key for setting in SETTINGS):
+            if key in known and f"{name}_{key}" not in known:
                 problem = f"must be written above the first table, not in [{name}]"
                 raise ConfigError(key, problem, str(path))
             if f"{name}_{key}" in settings:
