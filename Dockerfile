@@ -31,8 +31,8 @@ RUN install -d -o 10001 -g 0 -m 770 /var/lib/quorumq /var/lib/quorumq-remote /et
 # The data is below the mount point, which may contain lost+found.
 ENV PATH=/opt/quorumq/bin:$PATH \
     QUORUMQ_DATA_DIR=/var/lib/quorumq/data \
-    QUORUMQ_LISTEN=0.0.0.0:9400 \
-    QUORUMQ_METRICS_LISTEN=0.0.0.0:9600
+    QUORUMQ_LISTEN=[::]:9400 \
+    QUORUMQ_METRICS_LISTEN=[::]:9600
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 10001:10001
 WORKDIR /var/lib/quorumq

@@ -12,7 +12,8 @@ import sys
 
 _TIMEOUT_S = 4.0
 _PROGRAMS = ("quorumq", "node")  # The second is `python -m node`.
-_LOOPBACK_HOSTS = {"": "127.0.0.1", "*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+# A node accepts IPv4 on each of these, whereas a container may lack the address ::1.
+_WILDCARD_HOSTS = ("", "*", "0.0.0.0", "::")
 
 
 def main() -> int:
@@ -105,7 +106,7 @@ def _probe(settings: dict[str, str]) -> int:
 def _get(endpoint: str, path: str, *, tls: bool) -> str:
     host, _, port = endpoint.strip().rpartition(":")
     host = host.strip("[]")
-    address = _LOOPBACK_HOSTS.get(host, host), int(port)
+    address = "127.0.0.1" if host in _WILDCARD_HOSTS else host, int(port)
     connection = socket.create_connection(address, _TIMEOUT_S)
     if tls:
         import ssl

@@ -66,7 +66,7 @@ async def test_growing_neither_closes_ports_nor_opens_the_data_silently(node):
     assert "QUORUMQ_AUTH_MODE" in node.log
     async with node.running(until="this node serves clients", auth_mode="required", **member):
         (warning,) = (one for one in node.warnings if "no longer standalone" in one)
-        assert warning.endswith("set QUORUMQ_AMQP_LISTEN=0.0.0.0:5672")
+        assert warning.endswith("set QUORUMQ_AMQP_LISTEN=[::]:5672")
 
 
 def advertised_host(context, port, server_name):

@@ -46,8 +46,8 @@ def check_standalone_node(network, container, command, port_offset):
     log = (network.folder / "node.log").read_text()
     assert "applied the definitions" in log
     for port in PUBLISHED_PORTS:
-        assert f" at 0.0.0.0:{port}" in log
-        assert f"0.0.0.0:{port} (" in log  # The warning about unprotected ports lists it.
+        assert f" at [::]:{port}" in log
+        assert f"[::]:{port} (" in log  # The warning about unprotected ports lists it.
     assert "declared" in container.run("quorumq", "queue", "list").stdout
 
     kafka_port = 9092 + port_offset

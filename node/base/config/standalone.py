@@ -28,6 +28,7 @@ STANDARD_PORTS = {
 }
 _OWN_PORTS = {"listen": 9400, "sqs_listen": 9460, "http_listen": 9480, "metrics_listen": 9600}
 _CONTAINERS_KAFKA_PORT = 29092
+_EVERY_ADDRESS = "[::]"  # It includes IPv4, and also works on a host without IPv6.
 _MEMBER_SETTINGS = ("node_id", "peers", "peer_listen", "peer_advertise")
 
 
@@ -50,8 +51,10 @@ def names_default_user(environment: Mapping[str, str]) -> bool:
 
 def closed_ports(member: Settings) -> dict[str, str]:
     """Returns the settings with which a member would open all ports of a standalone node."""
-    ports = {name: f"0.0.0.0:{port}" for name, port in (_OWN_PORTS | STANDARD_PORTS).items()}
-    ports["kafka_extra_listen"] = f"containers=0.0.0.0:{_CONTAINERS_KAFKA_PORT}"
+    ports = {
+        name: f"{_EVERY_ADDRESS}:{port}" for name, port in (_OWN_PORTS | STANDARD_PORTS).items()
+    }
+    ports["kafka_extra_listen"] = f"containers={_EVERY_ADDRESS}:{_CONTAINERS_KAFKA_PORT}"
     return {name: value for name, value in ports.items() if not getattr(member, name)}
 
 
@@ -64,7 +67,9 @@ def with_standalone_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
         "founding_wait_ms": 0,  # No other node can have known this one.
         # Other containers use this container's name, which it cannot find out.
         "http_allowed_hosts": ("quorumq", socket.gethostname().lower()),
-        **{name: f"0.0.0.0:{port}" for name, port in (_OWN_PORTS | STANDARD_PORTS).items()},
+        **{
+            name: f"{_EVERY_ADDRESS}:{port}" for name, port in (_OWN_PORTS | STANDARD_PORTS).items()
+        },
         **given,
     }
     if settings["listen"]:

@@ -25,7 +25,7 @@ def test_every_protocol_listens_on_a_port_that_the_image_exposes():
     endpoints = [node.listen, node.http_listen, node.metrics_listen]
     endpoints += [one.listen for one in node.protocol_listeners]
     (exposed,) = re.findall(r"^EXPOSE (.+)", DOCKERFILE, re.MULTILINE)
-    assert set(endpoints) == {f"0.0.0.0:{port}" for port in exposed.split() if port != "9500"}
+    assert set(endpoints) == {f"[::]:{port}" for port in exposed.split() if port != "9500"}
     assert node.peers == {1: "127.0.0.1:9500"}
     assert list(host_warnings(node, ["127.0.0.1"])) == []
 

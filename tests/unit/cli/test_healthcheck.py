@@ -25,7 +25,7 @@ async def test_only_a_node_with_peers_is_healthy_before_it_is_ready(peers, code)
         return (200, b"ok") if path == "/healthz" else (503, b"not ready")
 
     (port,) = free_ports(1)
-    settings = {"metrics_listen": f"0.0.0.0:{port}", "peers": peers}
+    settings = {"metrics_listen": f"[::]:{port}", "peers": peers}
     monitoring = MonitoringPort(pages, None)
     await monitoring.start(f"127.0.0.1:{port}")
     try:
