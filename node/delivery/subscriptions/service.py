@@ -26,7 +26,7 @@ from node.delivery.subscriptions.removal_counts import RemovalCount, impact_of
 from node.delivery.subscriptions.views import SubscriptionViews
 from node.log.read.offsets import Offsets, check_start
 from node.store.metadata.catalog_access import CatalogAccess, check_subscription_name
-from node.store.metadata.objects.group_records import refuse_active_group
+from node.store.metadata.objects.group_records import belongs_to_group, refuse_active_group
 from node.store.metadata.partition_router import PartitionRouter, full_name
 from node.store.metadata.public_rows import subscription_info
 from node.store.metadata.read_only import id_in
@@ -36,7 +36,12 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from node.store.replica.progress import progress_of
 from quorumq.channel import R
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import PartitionPosition, StartPosition
+from quorumq.v1.messaging_pb2 import (
+    TIME_BY_APPENDED,
+    TIME_BY_CREATED,
+    PartitionPosition,
+    StartPosition,
+)
 from quorumq.v1.policies_pb2 import PolicyImpact, ResourceImpact
 
 logger = logging.getLogger(__name__)
@@ -250,7 +255,10 @@ class AdminSubscriptions:
         topic, row = await subscription_of(self.access, request, deadline)
         await refuse_active_group(self.access, topic, row, or_share_group=True)
         queries = _seek_queries(request, topic)
-        results = await self.offsets.resolve(topic, queries, deadline)
+        # Kafka's tools and clients compare a time with the timestamps of the records.
+        is_kafka = belongs_to_group(self.access.catalog, topic, row)
+        by = TIME_BY_CREATED if is_kafka else TIME_BY_APPENDED
+        results = await self.offsets.resolve(topic, queries, deadline, by)
         last = max(query.partition for query in queries)
         return await self.router.with_partition(topic, last, deadline), row, results
 

@@ -62,10 +62,14 @@ class Offsets:
         return list(response.results)
 
     async def resolve(
-        self, topic: Topic, queries: Sequence[admin.OffsetQuery], deadline: Deadline
+        self,
+        topic: Topic,
+        queries: Sequence[admin.OffsetQuery],
+        deadline: Deadline,
+        by: pb.TimeBy = pb.TIME_BY_APPENDED,
     ) -> list[admin.OffsetResult]:
-        """Is like `of_topic` by append time, but raises the first partition's error."""
-        results = await self.of_topic(topic, queries, pb.TIME_BY_APPENDED, deadline)
+        """Is like `of_topic`, but raises the first partition's error."""
+        results = await self.of_topic(topic, queries, by, deadline)
         for result in results:
             if result.HasField("error"):
                 raise RequestRefused.from_error(result.error)

@@ -8,10 +8,17 @@ from node.api.topics.groups import GroupState
 from node.delivery.kafka_groups import coordinator
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, with_api
 from tests.simulation.api.secured import refused
 from tests.simulation.api.subscriber import subscribe
-from tests.simulation.groups.harness import TOPIC, SimulatedMember, fails, filled_topic
+from tests.simulation.groups.harness import (
+    TOPIC,
+    SimulatedMember,
+    coordinator_for,
+    fails,
+    filled_topic,
+)
 
 NAMED = {"topic": TOPIC, "subscription": "billing"}
 OTHER = "shop/refunds"
@@ -80,6 +87,26 @@ async def test_native_consumers_and_members_take_turns_on_the_same_positions(clu
     await api.admin.seek(seek, ANYONE)
     await member.enter()
     assert await member.committed() == {(TOPIC, 0): 4}
+
+
+@with_api(nodes=1)
+async def test_a_seek_to_a_time_compares_the_timestamps_that_kafka_compares(cluster):
+    api, member = api_of(cluster), SimulatedMember(cluster)
+    await cluster.create_topic(TOPIC, partitions=1, replication_factor=1)
+    records = [Record(value=b"", timestamp_ms=time_ms) for time_ms in (100, 300, 200, 400)]
+    await api.publisher.publish(TOPIC, records, ANYONE)
+    await coordinator_for(cluster)
+    await member.enter()
+    await member.commit(0)
+    await member.leave()
+    config = {"kind": admin.SUBSCRIPTION_KIND_STREAM}
+    native = admin.CreateSubscriptionRequest(topic=TOPIC, name="native", config=config)
+    await api.admin.create_subscription(native, ANYONE)
+    for name, time_ms, offset in ("billing", 200, 1), ("billing", 401, 4), ("native", 401, 0):
+        start = {"time_ms": time_ms}
+        seek = admin.SeekRequest(topic=TOPIC, subscription=name, start=start, allow_data_loss=True)
+        (moved,) = (await api.admin.seek(seek, ANYONE)).positions
+        assert moved.position == offset
 
 
 @with_api

@@ -85,6 +85,14 @@ def using_group(
     return record if topic.name in record.topics else None
 
 
+def belongs_to_group(catalog: TopicTables, topic: Topic, subscription: Subscription) -> bool:
+    """Returns whether a consumer group or a share group keeps its offsets in the subscription."""
+    record = stored_group(catalog, subscription.name)
+    if record is None or topic.name not in record.topics:
+        return False
+    return (record.type == STORED_GROUP_TYPE_SHARE) == (subscription.kind is SubscriptionKind.QUEUE)
+
+
 def active_group(
     catalog: TopicTables, topic: Topic, subscription: Subscription
 ) -> GroupRecord | None:
