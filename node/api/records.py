@@ -18,6 +18,7 @@ from node.base.records.extra_keys import add_extra_keys as add_extra_keys
 from node.base.records.groups import GROUP_HEADER
 from node.base.records.headers import EXTRA_KEYS_HEADER as EXTRA_KEYS_HEADER
 from node.base.records.headers import names_sns_topic as names_sns_topic
+from node.base.records.ingest import ADAPTED_PRIORITY_MAX as ADAPTED_PRIORITY_MAX
 from node.base.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.base.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.base.records.ingest import HEADERS_MAX as HEADERS_MAX
@@ -39,6 +40,8 @@ from node.messaging.schedules.cron import ACTIVEMQ_PREFIX as ACTIVEMQ_PREFIX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
 
+# A header gets this prefix in a protocol that uses its name for the key or the value.
+RENAMED_PREFIX = "header."
 REPLY_HEADERS = ("reply-to", "JMSReplyTo")  # For the second, see node/base/filters/jms_fields.py.
 
 

@@ -101,7 +101,8 @@ class Accumulator:
     def check_options(self, options: RecordOptions) -> None:
         """Raises FeatureNotEnabled: nodes would refuse the whole batch."""
         route = self._route
-        if 0 < route.feature_level < SCHEDULING_LEVEL and any(options[1:]):  # all but the subject
+        is_scheduled = any(options[1:-1])  # all but the subject and the protocol data
+        if 0 < route.feature_level < SCHEDULING_LEVEL and is_scheduled:
             self._connection.refresh_soon(route)  # it may have been raised by now
             raise FeatureNotEnabled(
                 f"topic {route.name} has feature_level {route.feature_level}: priorities, delays"

@@ -23,6 +23,7 @@ NUMBER_MAX = (1 << 53) - 1
 SUBJECT_BYTES_MAX = 1_000
 PRIORITY_MAX = 9
 YEAR_MS = 31_536_000_000
+_COPIED_PRIORITY_MAX = 255  # of a message from AMQP
 
 
 def checked_record(
@@ -63,8 +64,9 @@ def check_record_types(timestamp_ms: object, dedup_id: object, options: object) 
 def _option_fields(options: RecordOptions) -> dict[str, Any]:
     """Checks the options and returns those that are set, as fields of a protobuf Record."""
     fields = options._asdict()
-    if not 0 <= options.priority <= PRIORITY_MAX:
-        raise ValueError(f"a priority is 0 to {PRIORITY_MAX}, not {options.priority}")
+    priority_max = _COPIED_PRIORITY_MAX if options.protocol_data else PRIORITY_MAX
+    if not 0 <= options.priority <= priority_max:
+        raise ValueError(f"a priority is 0 to {priority_max}, not {options.priority}")
     if len(options.subject.encode()) > SUBJECT_BYTES_MAX:
         raise ValueError(f"a subject has at most {SUBJECT_BYTES_MAX} bytes")
     for relative, absolute in (("delay_ms", "deliver_at_ms"), ("ttl_ms", "expires_at_ms")):

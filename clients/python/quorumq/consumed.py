@@ -22,7 +22,15 @@ from quorumq.arguments import (
 )
 from quorumq.checking import YEAR_MS
 from quorumq.read_batch import ReadBatch
-from quorumq.records import Header, Headers, HeaderValue, Record, encoded_header, header_pairs
+from quorumq.records import (
+    Header,
+    Headers,
+    HeaderValue,
+    Record,
+    encoded_header,
+    header_pairs,
+    protocol_data_of,
+)
 from quorumq.v1 import messaging_pb2
 
 REASON_BYTES_MAX = 1_000
@@ -151,6 +159,14 @@ class ConsumedRecord(NamedTuple):
     def header_map(self) -> dict[str, HeaderValue]:
         """Returns the headers as a new dict. If a name repeats, its last value wins."""
         return {header.name: header.value for header in self.headers}
+
+    @property
+    def protocol_data(self) -> bytes:
+        """Returns what only the sender's protocol can show, such as AMQP's properties.
+
+        It is opaque. To copy a record whole, send it in `RecordOptions`.
+        """
+        return protocol_data_of(self.headers)
 
     def ack(self) -> None:
         """Acknowledges the record as processed.

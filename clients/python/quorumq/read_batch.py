@@ -19,7 +19,7 @@ from quorumq.errors import Corrupt, FeatureNotEnabled
 from quorumq.records import (
     Header,
     Record,
-    decoded_header,
+    decoded_headers,
     decompressed,
     deliver_at_ms,
     expires_at_ms,
@@ -92,7 +92,8 @@ class ReadBatch:
         )
         self._has_delays = bool(columns.deliver_at_ms or columns.delay_ms)
         self._has_expiries = bool(columns.expires_at_ms or columns.ttl_ms)
-        has_others = columns.headers or self._has_delays or self._has_expiries
+        has_times = self._has_delays or self._has_expiries
+        has_others = columns.headers or columns.protocol_data or has_times
         if has_others or not {0, count}.issuperset(lengths):
             if plain:
                 self._records = _parse(records_pb2.RecordList, plain).records
@@ -131,7 +132,7 @@ class ReadBatch:
             self.offsets,
             self.keys() if columns.key else repeat(None),
             self.values(),
-            self._headers() if columns.headers else repeat(()),
+            self._headers() if columns.headers or columns.protocol_data else repeat(()),
             self._timestamps_ms() if columns.timestamp_ms else repeat(self.append_time_ms),
             repeat(self.append_time_ms),
             self._plain(columns.subject, "subject") if columns.subject else repeat(""),
@@ -185,7 +186,7 @@ class ReadBatch:
         return [time_of(record, self.append_time_ms) for record in self._cut(self._records)]
 
     def _headers(self) -> list[tuple[Header, ...]]:
-        return [tuple(map(decoded_header, record.headers)) for record in self._cut(self._records)]
+        return list(map(decoded_headers, self._cut(self._records)))
 
     def _cut(self, column: Sequence[T]) -> Sequence[T]:
         return column[self._first : self._first + len(self.offsets)]

@@ -35,6 +35,13 @@ class Header(NamedTuple):
     type: int = records_pb2.HEADER_TYPE_UNSPECIFIED
 
 
+class UntypedBytes(bytes):
+    """A header value that is stored without a type, as those of Kafka are.
+
+    Consumers of other protocols get such a value as text if it is UTF-8.
+    """
+
+
 Headers = Mapping[str, HeaderValue] | Sequence[Header | tuple[str, HeaderValue]]
 
 
@@ -72,6 +79,14 @@ class Record(NamedTuple):
         """Returns the headers as a new dict. If a name repeats, its last value wins."""
         return {header.name: header.value for header in self.headers}
 
+    @property
+    def protocol_data(self) -> bytes:
+        """Returns what only the sender's protocol can show, such as AMQP's properties.
+
+        It is opaque. To copy a record whole, send it in `RecordOptions`.
+        """
+        return protocol_data_of(self.headers)
+
 
 class RecordOptions(NamedTuple):
     """Controls how queues deliver a record. Pass it as `options` when sending.
@@ -83,6 +98,8 @@ class RecordOptions(NamedTuple):
         deliver_at_ms: The earliest delivery as a timestamp, instead of `delay_ms`.
         ttl_ms: The time from storing the record to its expiry, up to a year. It includes any delay.
         expires_at_ms: The expiry as a timestamp, instead of `ttl_ms`.
+        protocol_data: For an unchanged copy of a `Record`, its `protocol_data`. The priority may
+            then be up to 255.
     """
 
     subject: str = ""
@@ -91,6 +108,7 @@ class RecordOptions(NamedTuple):
     deliver_at_ms: int | None = None
     ttl_ms: Duration | None = None
     expires_at_ms: int | None = None
+    protocol_data: bytes = b""
 
 
 class RecordMetadata(NamedTuple):
@@ -117,7 +135,7 @@ def record_of(
         offset,
         record.key if record.HasField("key") else None,
         record.value if record.HasField("value") else None,
-        tuple(map(decoded_header, record.headers)),
+        decoded_headers(record),
         record.timestamp_ms if record.HasField("timestamp_ms") else append_time_ms,
         append_time_ms,
         record.subject,
@@ -200,6 +218,24 @@ def encoded_header(header: Header | tuple[str, HeaderValue]) -> records_pb2.Head
     return records_pb2.Header(name=name, value=_packed(name, value, kind), type=_header_type(kind))
 
 
+class _AdaptedHeaders(tuple[Header, ...]):
+    """Carries a record's protocol data. Programs unpack `Record`, so that cannot gain a field."""
+
+    protocol_data: bytes
+
+
+def decoded_headers(record: records_pb2.Record) -> tuple[Header, ...]:
+    if not record.protocol_data:
+        return tuple(map(decoded_header, record.headers))
+    headers = _AdaptedHeaders(map(decoded_header, record.headers))
+    headers.protocol_data = record.protocol_data
+    return headers
+
+
+def protocol_data_of(headers: tuple[Header, ...]) -> bytes:
+    return headers.protocol_data if isinstance(headers, _AdaptedHeaders) else b""
+
+
 def decoded_header(header: records_pb2.Header) -> Header:
     """Nodes check a value's length only: bytes that do not fit their type are given as they are."""
     if not header.HasField("value"):
@@ -209,6 +245,8 @@ def decoded_header(header: records_pb2.Header) -> Header:
     try:
         if header.type == records_pb2.HEADER_TYPE_STRING:
             value = raw.decode()
+        elif header.type == records_pb2.HEADER_TYPE_UNSPECIFIED:
+            value = UntypedBytes(raw)  # It stays untyped if the program sends it on.
         elif header.type in _INTEGERS:
             value = int(struct.unpack(">q", raw)[0])
         elif header.type == records_pb2.HEADER_TYPE_DOUBLE:
@@ -233,12 +271,14 @@ def _type_of(value: HeaderValue) -> int:
         return records_pb2.HEADER_TYPE_INT64
     if isinstance(value, float):
         return records_pb2.HEADER_TYPE_DOUBLE
+    if isinstance(value, UntypedBytes):
+        return records_pb2.HEADER_TYPE_UNSPECIFIED
     return records_pb2.HEADER_TYPE_BYTES
 
 
 def _packed(name: str, value: HeaderValue, kind: int) -> bytes:
     if isinstance(value, bytes):
-        return value
+        return bytes(value)
     if isinstance(value, str) and kind == records_pb2.HEADER_TYPE_STRING:
         return value.encode()
     if isinstance(value, bool) and kind == records_pb2.HEADER_TYPE_BOOL:

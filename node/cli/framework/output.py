@@ -98,6 +98,8 @@ def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
     for name in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
         if value := getattr(record, name):
             out[name] = value
+    if record.protocol_data:
+        out["protocol_data_base64"] = base64.b64encode(record.protocol_data).decode()
     if isinstance(record, ConsumedRecord):
         out["delivery_count"] = record.delivery_count
         out["failed_attempts"] = record.failed_attempts
@@ -114,8 +116,7 @@ def header_dict(header: Header) -> dict[str, Any]:
         or (value is None and header.type)
         or header.type == records_pb2.HEADER_TYPE_TIMESTAMP_MS
     ):
-        kind = header.type or records_pb2.HEADER_TYPE_BYTES
-        out["type"] = enum_name(records_pb2.HeaderType.DESCRIPTOR, kind)
+        out["type"] = records_pb2.HeaderType.Name(header.type).removeprefix("HEADER_TYPE_")
     return out
 
 

@@ -130,6 +130,11 @@ _input = session.options(
         "--drop-reserved-headers",
         help="With --input jsonl, omit the quorumq-* headers of dead letters instead of failing.",
     ),
+    option.flag(
+        "--drop-protocol-data",
+        help="With --input jsonl, omit what only a record's own protocol can show, such as AMQP's"
+        " nested headers. This allows changing the key and headers of an AMQP message.",
+    ),
 )
 _delivery = session.options(
     option.text(

@@ -13,6 +13,7 @@ import click
 
 from node.cli.framework import failures
 from quorumq import Header, Producer, RecordFuture, RecordOptions
+from quorumq.records import UntypedBytes, encoded_header
 from quorumq.v1 import records_pb2
 
 _ESCAPE = re.compile(rb"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|[0-3][0-7]{2}|[0tnrfv\\])")
@@ -45,6 +46,7 @@ class ProduceSettings:
     encoding: str | None = None
     keep_partitions: bool = False
     drop_reserved_headers: bool = False
+    drop_protocol_data: bool = False
     tombstones: bool = False
     topic_partitions: int = 1
 
@@ -52,9 +54,9 @@ class ProduceSettings:
         is_jsonl = self.input_format == "jsonl"
         if is_jsonl and self.key_separator is not None:
             raise click.UsageError("--key-separator cannot be used with --input jsonl")
-        if not is_jsonl and (self.keep_partitions or self.drop_reserved_headers):
-            option = "--keep-partitions" if self.keep_partitions else "--drop-reserved-headers"
-            raise click.UsageError(f"{option} requires --input jsonl")
+        for name in ("keep_partitions", "drop_reserved_headers", "drop_protocol_data"):
+            if getattr(self, name) and not is_jsonl:
+                raise click.UsageError(f"--{name.replace('_', '-')} requires --input jsonl")
         if self.keep_partitions and self.partition is not None:
             raise click.UsageError("--keep-partitions cannot be used with --partition")
         if self.input_format == "raw" and self.encoding is not None:
@@ -167,10 +169,15 @@ class JsonLineSender:
             self._last_had_dedup_id = record.dedup_id is not None
         key = record.key if settings.key is None else settings.key
         options = record.options._replace(**self._overrides)
+        headers += [Header(name, value) for name, value in settings.headers]
+        if settings.drop_protocol_data:
+            options = options._replace(protocol_data=b"")
+        elif options.protocol_data:
+            _check_protocol_data(options.protocol_data, key, record.value, headers)
         future = self._producer.send(
             record.value,
             key=key,
-            headers=[*headers, *settings.headers],
+            headers=headers,
             partition=self._partition(record, key),
             timestamp_ms=record.timestamp_ms,
             dedup_id=record.dedup_id,
@@ -187,6 +194,21 @@ class JsonLineSender:
         if key is not None or record.dedup_id is not None:
             return None
         return record.partition % self._settings.topic_partitions
+
+
+def _check_protocol_data(
+    data: bytes, key: bytes | None, value: bytes | None, headers: list[Header]
+) -> None:
+    # Importing the protocols takes time, which most commands need not spend.
+    from node.cli.messages.protocol_data import is_consistent
+
+    encoded = map(encoded_header, headers)
+    record = records_pb2.Record(key=key, value=value, headers=encoded, protocol_data=data)
+    if not is_consistent(record):
+        raise ValueError(
+            "the record has been changed, but consumers of its own protocol would get the former"
+            " content of 'protocol_data_base64'; use --drop-protocol-data to omit that"
+        )
 
 
 class InputRecord(NamedTuple):
@@ -217,6 +239,7 @@ def parse_record(line: bytes) -> InputRecord:
             priority=_pop(fields, "priority", int) or 0,
             deliver_at_ms=_pop(fields, "deliver_at_ms", int) or None,
             expires_at_ms=_pop(fields, "expires_at_ms", int) or None,
+            protocol_data=_pop_bytes(fields, "protocol_data") or b"",
         ),
     )
     if unknown := [name for name in fields if name not in _ASSIGNED_FIELDS]:
@@ -278,7 +301,8 @@ def _pop_headers(fields: dict[str, Any]) -> list[Header]:
 def _header(fields: object) -> Header:
     if not isinstance(fields, dict) or (name := _pop(fields, "name", str)) is None:
         raise ValueError("each header must be an object with a 'name' and a 'value'")
-    kind = (_pop(fields, "type", str) or "UNSPECIFIED").upper()
+    stated = (_pop(fields, "type", str) or "").upper()
+    kind = stated or "UNSPECIFIED"
     if kind not in _HEADER_TYPES:
         raise ValueError(f"the type of header {name!r} must be one of {', '.join(_HEADER_TYPES)}")
     is_bytes = kind == "BYTES" or "value_base64" in fields
@@ -287,6 +311,8 @@ def _header(fields: object) -> Header:
         raise ValueError(f"the value of header {name!r} cannot be an array or an object")
     if kind == "DOUBLE" and isinstance(value, str | int):
         value = float(str(value))
+    if stated == "UNSPECIFIED" and isinstance(value, str | bytes):
+        value = UntypedBytes(value.encode() if isinstance(value, str) else value)
     if fields:
         raise ValueError(f"unknown field {next(iter(fields))!r} in header {name!r}")
     return Header(name, value, _HEADER_TYPES[kind])

@@ -21,6 +21,7 @@ WEIGHT_MAX = 1_000_000
 _PROPERTY_HEADERS = {"message_id": "message-id", "correlation_id": "correlation-id"}
 HASH_PROPERTIES = (*_PROPERTY_HEADERS, "timestamp")
 
+_AMQP_PROTOCOL = b"\x03"  # This begins the protocol data of AMQP 0-9-1.
 _RANGE = 1 << 64
 _BINDINGS_PER_STEP = 200
 
@@ -70,8 +71,15 @@ def hashed_value(
     if exchange.hash_property in _PROPERTY_HEADERS:
         return _value_of(record().headers, _PROPERTY_HEADERS[exchange.hash_property])
     if exchange.hash_property:
-        return b"%d" % (record().timestamp_ms // 1000)
+        return b"%d" % _timestamp_property(record())
     return routing_key.encode()
+
+
+def _timestamp_property(record: Record) -> int:
+    """Returns seconds, or the milliseconds that an AMQP 0-9-1 publisher has sent instead."""
+    seconds, rest_ms = divmod(record.timestamp_ms, 1000)
+    is_in_ms = rest_ms and record.protocol_data.startswith(_AMQP_PROTOCOL)
+    return record.timestamp_ms if is_in_ms else seconds
 
 
 def check_weight(routing_key: str) -> None:

@@ -11,7 +11,6 @@ from node.api.records import (
     DEATHS_HEADER,
     EXTRA_KEYS_HEADER,
     HEADERS_MAX,
-    NUMBER_MAX,
     TTL_MS_MAX,
     ExtraKeys,
     WireProtocol,
@@ -25,6 +24,7 @@ from node.protocols.amqp.errors import frame_error, not_implemented, preconditio
 from node.protocols.amqp.properties import (
     BasicProperty,
     PropertyValues,
+    creation_time_ms,
     join_properties,
     split_properties,
 )
@@ -165,6 +165,12 @@ def _listed_keys(table: FieldTable, name: str) -> list[str]:
     return [key for key in listed if isinstance(key, str) and len(key) < 256]
 
 
+def record_of_properties(properties: bytes) -> pb.Record:
+    """Returns the fields that these properties give a record. Raises MalformedTable, AmqpError."""
+    values = split_properties(properties)
+    return _record_of(values, decode_table(values.get(BasicProperty.HEADERS, b"")))
+
+
 def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
     """Exposes what queues and other protocols need. AMQP consumers get the raw properties."""
     record = pb.Record()
@@ -187,10 +193,9 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
         record.priority = priority[0]
     if (expiration := values.get(BasicProperty.EXPIRATION)) is not None:
         record.ttl_ms = _ttl_ms(expiration)
-    if timestamp := values.get(BasicProperty.TIMESTAMP):
-        timestamp_ms = int.from_bytes(timestamp) * 1000
-        if timestamp_ms <= NUMBER_MAX:
-            record.timestamp_ms = timestamp_ms
+    timestamp = values.get(BasicProperty.TIMESTAMP)
+    if timestamp and (timestamp_ms := creation_time_ms(timestamp)) is not None:
+        record.timestamp_ms = timestamp_ms
     return record
 
 

@@ -34,6 +34,7 @@ from node.protocols.amqp.record_headers import (
     KEY_HEADER,
     PROPERTY_HEADERS,
     epoch_seconds,
+    field_name,
     field_value,
     text_or_bytes,
 )
@@ -141,7 +142,7 @@ def _foreign_properties(record: Record) -> bytes:
         if flag is not None and is_property and len(header.value) <= SHORT_STRING_BYTES_MAX:
             values.setdefault(flag, header.value)
         elif header.name not in (EXCHANGE_HEADER, DEATHS_HEADER, EXTRA_KEYS_HEADER):
-            table.setdefault(header.name, value)
+            table.setdefault(field_name(header), value)
     if table:
         fields = [encode_fields({name: value}) for name, value in table.items()]
         values[BasicProperty.HEADERS] = within_frame(fields)

@@ -32,6 +32,8 @@ class BasicProperty(IntEnum):
 PropertyValues: TypeAlias = dict[BasicProperty, bytes]
 
 SHORT_STRING_BYTES_MAX = 255
+CREATION_MS_MAX = 10**13  # in the year 2286
+_MILLISECONDS_MIN = 10**11  # in 1973
 
 # The rest of a header frame is for the other properties, which take less than 3 KiB.
 _TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
@@ -44,6 +46,18 @@ FIXED_SIZES = {
 _PREFIX_SIZES = {BasicProperty.HEADERS: 4, **dict.fromkeys(FIXED_SIZES, 0)}
 # Lists the flag, the size of the length prefix and the fixed size of each property.
 _LAYOUT = [(flag, _PREFIX_SIZES.get(flag, 1), FIXED_SIZES.get(flag, 0)) for flag in BasicProperty]
+
+
+def creation_time_ms(timestamp: bytes) -> int | None:
+    """Returns the time that the timestamp property means, or None if it is not plausible.
+
+    AMQP specifies seconds, but RabbitMQ does not look at the value, and so many publishers send
+    milliseconds. A record that is dated far ahead would be the result of every search by time.
+    """
+    value = int.from_bytes(timestamp)
+    if value * 1000 < CREATION_MS_MAX:
+        return value * 1000
+    return value if _MILLISECONDS_MIN <= value < CREATION_MS_MAX else None
 
 
 def split_properties(raw: bytes) -> PropertyValues:

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterator
 from decimal import Decimal
 
-from node.api.records import NUMBER_MAX
+from node.api.records import NUMBER_MAX, RENAMED_PREFIX
 from node.protocols.amqp.properties import BasicProperty
 from node.protocols.amqp.tables import EpochSeconds, FieldTable, FieldValue, encode_fields
 from quorumq.v1 import records_pb2 as pb
@@ -35,6 +35,11 @@ def headers_of(table: FieldTable) -> Iterator[pb.Header]:
         if is_text(name):
             kind, data = typed_bytes(value)
             yield pb.Header(name=name, value=data, type=kind)
+
+
+def field_name(header: pb.Header) -> str:
+    """Returns the name of another protocol's header, which must not pass for the record's key."""
+    return RENAMED_PREFIX + header.name if header.name == KEY_HEADER else header.name
 
 
 def is_text(name: str) -> bool:

@@ -19,7 +19,6 @@ from node.api.records import (
     DEATHS_HEADER,
     EXTRA_KEYS_HEADER,
     HEADERS_MAX,
-    NUMBER_MAX,
     WireProtocol,
     deaths_of,
     is_ordinary_name,
@@ -29,7 +28,14 @@ from node.base.records.groups import GROUP_HEADER
 from node.protocols.activemq.destinations import message as model
 from node.protocols.activemq.destinations.destination import Destination, Kind
 from node.protocols.activemq.destinations.records import message_of
-from node.protocols.amqp.record_headers import KEY_HEADER, field_value, text_or_bytes, typed_bytes
+from node.protocols.amqp.properties import CREATION_MS_MAX
+from node.protocols.amqp.record_headers import (
+    KEY_HEADER,
+    field_name,
+    field_value,
+    text_or_bytes,
+    typed_bytes,
+)
 from node.protocols.amqp.tables import MalformedTable
 from node.protocols.amqp10.codec import WORK, Array, Char, Int, Symbol, Timestamp, UInt, ULong
 from node.protocols.amqp10.conversion import basic, jms, stored
@@ -84,7 +90,7 @@ class Envelope(NamedTuple):
 def envelope_of(payload: bytes) -> Envelope:
     """Raises Amqp10Error."""
     message = parse_message(payload)
-    record = _record_of(message)
+    record = record_of(message)
     record.protocol_data, value, prefix = stored.split(payload, message)
     if replies := stored.reply_addresses(message):
         for address in stored.unlisted(replies, record):
@@ -100,7 +106,7 @@ def value_after(prefix: bytes, payload: bytes) -> bytes | None:
     return payload[start:] if is_whole and payload.startswith(prefix) else None
 
 
-def _record_of(message: Message) -> pb.Record:
+def record_of(message: Message) -> pb.Record:
     """Exposes what queues and other protocols need."""
     record = pb.Record(priority=message.header.priority)
     properties = message.properties
@@ -133,7 +139,7 @@ def _record_of(message: Message) -> pb.Record:
             record.headers.add(name=name, type=kind, value=data)
     if message.header.ttl is not None:
         record.ttl_ms = max(1, message.header.ttl)
-    if properties.creation_time is not None and 0 <= properties.creation_time <= NUMBER_MAX:
+    if properties.creation_time is not None and 0 <= properties.creation_time < CREATION_MS_MAX:
         record.timestamp_ms = properties.creation_time
     return record
 
@@ -397,7 +403,7 @@ def _foreign_message(record: pb.Record) -> Message:
     WORK.values += 2 * len(record.headers)
     for header in record.headers:
         if header.name not in _OWN_HEADERS:
-            fields.setdefault(header.name, header_value(header))
+            fields.setdefault(field_name(header), header_value(header))
     for name, header_name in _PROPERTY_HEADERS.items():
         if isinstance(fields.get(header_name), str):
             setattr(message.properties, name, fields.pop(header_name))

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from node.api.records import (
+    ADAPTED_PRIORITY_MAX,
     HEADERS_MAX,
     PRIORITY_MAX,
     DeliveredRecord,
-    WireProtocol,
     decode_delivery,
 )
 from node.base.rpc.errors import bad_request
@@ -21,20 +21,19 @@ from quorumq import records
 from quorumq.v1 import records_pb2 as pb
 
 ENCODINGS = ("text", "base64")
-HEADER_TYPES = {
-    name.removeprefix("HEADER_TYPE_"): number for name, number in pb.HeaderType.items() if number
-}
+HEADER_TYPES = {name.removeprefix("HEADER_TYPE_"): number for name, number in pb.HeaderType.items()}
 TIME_FIELDS = ("timestamp_ms", "deliver_at_ms", "delay_ms", "expires_at_ms", "ttl_ms")
 # These describe a stored record. They are ignored, so that what was read can be produced again.
 ASSIGNED_FIELDS = (
     *("topic", "partition", "offset", "append_time_ms"),
-    *("delivery_count", "failed_attempts", "receipt", "protocol_data_base64"),
+    *("delivery_count", "failed_attempts", "receipt"),
 )
 _RECORD_FIELDS = frozenset(
     ("key", "key_base64", "value", "value_base64", "headers", "subject", "dedup_id", "priority")
-).union(TIME_FIELDS, ASSIGNED_FIELDS)
+).union(TIME_FIELDS, ASSIGNED_FIELDS, ["protocol_data_base64"])
 _HEADER_FIELDS = ("name", "value", "value_base64", "type")
 _TYPE_NAMES = {number: name for name, number in HEADER_TYPES.items()}
+_RAW_TYPES = ("BYTES", "UNSPECIFIED")
 _IMPLIED_TYPES = {str: "STRING", bool: "BOOL", int: "INT64", float: "DOUBLE"}
 
 
@@ -47,7 +46,9 @@ def parse_record(document: object, path: str) -> pb.Record:
         key=_parse_bytes(fields, "key", path),
         value=_parse_bytes(fields, "value", path),
         headers=parse_headers(fields.get("headers"), f"{path}.headers"),
+        protocol_data=_parse_bytes(fields, "protocol_data", path),
     )
+    priority_max = ADAPTED_PRIORITY_MAX if record.protocol_data else PRIORITY_MAX
     given = {name: value for name, value in fields.items() if value is not None}
     for one, other in (("deliver_at_ms", "delay_ms"), ("expires_at_ms", "ttl_ms")):
         if one in given and other in given:
@@ -56,7 +57,7 @@ def parse_record(document: object, path: str) -> pb.Record:
         if name in ("subject", "dedup_id"):
             setattr(record, name, json_input.as_text(value, f"{path}.{name}"))
         elif name == "priority":
-            record.priority = json_input.as_integer(value, f"{path}.{name}", 0, PRIORITY_MAX)
+            record.priority = json_input.as_integer(value, f"{path}.{name}", 0, priority_max)
         elif name in TIME_FIELDS:
             least = -NUMBER_MAX if name == "timestamp_ms" else 0
             setattr(record, name, json_input.as_integer(value, f"{path}.{name}", least))
@@ -93,8 +94,10 @@ def _parse_header(document: object, path: str) -> pb.Header:
     kind = _IMPLIED_TYPES.get(type(value), "BYTES")
     if fields.get("type") is not None:
         kind = json_input.as_choice(fields["type"], f"{path}.type", HEADER_TYPES)
-    if value is None or kind in ("BYTES", "STRING") or fields.get("value_base64") is not None:
+    if value is None or kind in (*_RAW_TYPES, "STRING") or fields.get("value_base64") is not None:
         value = _parse_bytes(fields, "value", path)
+        if value is not None and kind == "UNSPECIFIED":
+            value = records.UntypedBytes(value)
     elif kind == "BOOL":
         value = json_input.as_boolean(value, at)
     elif kind == "DOUBLE":
@@ -144,8 +147,8 @@ def record_json(
     for name in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
         if value := getattr(record, name):
             fields[name] = value
-    if encoding == "base64" and delivered.record.protocol_data[:1] == WireProtocol.JMS.value:
-        fields["protocol_data_base64"] = base64_json(delivered.record.protocol_data)
+    if record.protocol_data:
+        fields["protocol_data_base64"] = base64_json(record.protocol_data)
     if delivered.receipt:
         fields["delivery_count"] = delivered.delivery_count
         fields["failed_attempts"] = delivered.failed_attempts
@@ -169,7 +172,7 @@ def _header_json(header: records.Header, encoding: str) -> JsonObject:
     value: Any = header.value
     if isinstance(value, bytes):
         # Bytes that do not fit their declared type must not look like a value of that type.
-        shown = _bytes_json("value", value, encoding if kind == "BYTES" else "base64")
+        shown = _bytes_json("value", value, encoding if kind in _RAW_TYPES else "base64")
         return {"name": header.name, **shown, "type": kind}
     if isinstance(value, float):
         value = double_json(value)

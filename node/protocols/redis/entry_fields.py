@@ -25,7 +25,7 @@ from functools import lru_cache
 from itertools import chain, repeat
 from typing import TypeVar
 
-from node.api.records import HEADERS_MAX, WireProtocol, is_ordinary_name
+from node.api.records import HEADERS_MAX, RENAMED_PREFIX, WireProtocol, is_ordinary_name
 from node.base.work.steps import Steps, completed, is_utf8
 from node.v1.entries_pb2 import MergedEntries
 from quorumq.v1 import records_pb2 as pb
@@ -35,6 +35,7 @@ T = TypeVar("T")
 _JSON = WireProtocol.REDIS.value + b"J"
 _LAYOUT = WireProtocol.REDIS.value + b"L"
 _KEY, _VALUE, _HEADER, _INLINE = b"kvhx"
+_OWN_NAMES = ("key", "value")
 _LENGTHS = struct.Struct(">II")
 _HEADERS_MAX = HEADERS_MAX - 100  # This leaves room for the headers of dead-lettering.
 _ESCAPED = b'"\\' + bytes(range(0x20))
@@ -137,6 +138,17 @@ def fields_of(data: bytes) -> list[bytes]:
         return _plain_fields(record)
 
 
+def fits_its_form(record: pb.Record) -> bool:
+    """Returns whether a value that is marked as JSON is still an object of strings."""
+    if record.protocol_data != _JSON:
+        return True
+    try:
+        fields = json.loads(record.value)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(fields, dict) and all(isinstance(one, str) for one in fields.values())
+
+
 def uniform_fields(records: Sequence[bytes]) -> list[bytes] | None:
     """Returns the fields of all these small records in one list, if they have the same simple form
     and equally many fields. It parses them as one message, which avoids a loop over them."""
@@ -196,9 +208,11 @@ def _plain_fields(record: pb.Record) -> list[bytes]:
 
 
 def _header_fields(headers: Iterable[pb.Header]) -> list[bytes]:
+    """Renames the headers that a client would take for the record's key or value."""
     fields: list[bytes] = []
     for header in headers:
-        fields += (header.name.encode(), _header_text(header))
+        name = RENAMED_PREFIX + header.name if header.name in _OWN_NAMES else header.name
+        fields += (name.encode(), _header_text(header))
     return fields
 
 
@@ -298,7 +312,8 @@ def _laid_out(fields: Sequence[bytes]) -> Steps[bytes]:
             layout += b"x" + _LENGTHS.pack(len(name), len(value)) + name + value
         if not count % _CHUNK_FIELDS or len(value) > _TEXT_BYTES:
             yield
-    if bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
+    repeats_own_name = any(header.name in _OWN_NAMES for header in headers)
+    if repeats_own_name or bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
         record.protocol_data = _LAYOUT + layout
     return record.SerializeToString()
 

@@ -64,6 +64,7 @@ _BROKER_PREFIX = "quorumq-"
 _DEAD_LETTER_PREFIX = "quorumq-dead-letter-"
 _HEADER_NAME_BYTES_MAX = 200
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_TEXT_TYPES = (pb.HEADER_TYPE_STRING, pb.HEADER_TYPE_UNSPECIFIED)  # Kafka's headers have no type.
 _DOUBLE = struct.Struct(">d")
 
 
@@ -153,7 +154,7 @@ def from_record(record: pb.Record, topic: str, partition: int, offset: int) -> S
     if len(record.headers) > ATTRIBUTES_MAX:
         yield
     for header in record.headers:
-        is_text = header.type == pb.HEADER_TYPE_STRING and (yield from _text(header.value))
+        is_text = header.type in _TEXT_TYPES and (yield from _text(header.value))
         _read_header(header, stored, is_text=bool(is_text))
     if key := record.key[:_KEY_BYTES_MAX]:
         group = key.decode("latin-1")

@@ -19,6 +19,7 @@ from node.protocols.amqp.properties import (
     SHORT_STRING_BYTES_MAX,
     BasicProperty,
     PropertyValues,
+    creation_time_ms,
     join_properties,
     split_properties,
     within_frame,
@@ -37,7 +38,6 @@ BASIC_TYPE = Symbol("x-basic-type")
 
 _PERSISTENT = b"\x02"  # a delivery mode
 _LONG_MAX = (1 << 63) - 1
-_TEXT_BYTES_MAX = 4_096  # RabbitMQ takes a longer string of a table for a binary.
 _UNCONVERTED = ("x-exchange", "x-routing-key", "x-death", "x-opt-deaths")
 _URN = re.compile(rb"urn:uuid:[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 # Each number has this field type in a table, and this layout.
@@ -229,6 +229,7 @@ def _header_of(values: PropertyValues) -> Header:
 def _properties_of(values: PropertyValues) -> Properties:
     reply_to = values.get(BasicProperty.REPLY_TO)
     timestamp = values.get(BasicProperty.TIMESTAMP)
+    created_ms = None if timestamp is None else creation_time_ms(timestamp)
     return Properties(
         message_id=_id_of(values.get(BasicProperty.MESSAGE_ID)),
         user_id=values.get(BasicProperty.USER_ID),
@@ -236,7 +237,7 @@ def _properties_of(values: PropertyValues) -> Properties:
         correlation_id=_id_of(values.get(BasicProperty.CORRELATION_ID)),
         content_type=_text(values.get(BasicProperty.CONTENT_TYPE)),
         content_encoding=_text(values.get(BasicProperty.CONTENT_ENCODING)),
-        creation_time=None if timestamp is None else _timestamp_of(timestamp),
+        creation_time=None if created_ms is None else Timestamp(created_ms),
         group_id=_text(values.get(BasicProperty.APP_ID)),
     )
 
@@ -271,7 +272,7 @@ def _value_of(raw: bytes) -> Any:
         return kind(struct.unpack_from(layout, raw, 1)[0])
     content = raw[5:]  # after the type and the length
     match field:
-        case b"S" if len(content) <= _TEXT_BYTES_MAX and 0 not in content:
+        case b"S" if 0 not in content:
             return text_or_bytes(content)
         case b"S" | b"x":
             return content
