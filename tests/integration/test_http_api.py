@@ -94,6 +94,28 @@ async def test_pages_cover_every_record_once(http, topic):
     assert (await http.get("topics/missing/records")).refusal == (404, "TOPIC_NOT_FOUND")
 
 
+async def test_pages_follow_the_append_times_of_all_partitions(http, topic):
+    path = f"topics/{topic}/records"
+    await http.call("admin/CreateTopic", name=topic, config={"partitions": 3})
+    stored = []
+    for partition, count in [(2, 9), (0, 1), (1, 30), (2, 2), (0, 12), (1, 1), (2, 5)]:
+        answer = await http.call(path, records=[{"value": "x" * 50}] * count, partition=partition)
+        stored += answer["results"]
+
+    def places(records):
+        return [(one["append_time_ms"], one["partition"], one["offset"]) for one in records]
+
+    for limit in ("max_records=7", "max_bytes=700", "max_records=1000"):
+        page = (await http.get(f"{path}?{limit}")).body
+        seen = page["records"]
+        while page["more"]:
+            page = (await http.get(f"{path}?{after(page)}&{limit}")).body
+            seen += page["records"]
+        assert places(seen) == sorted(places(stored))
+    tail = places((await http.get(f"{path}?start=-3")).body["records"])
+    assert (len(tail), tail) == (9, sorted(tail))
+
+
 async def test_a_job_is_retried_released_extended_and_dead_lettered(cluster, http, topic):
     await http.call("admin/CreateTopic", name="dead")
     pull = await http.create_queue(topic, partitions=3, dead_letter_topic="dead")

@@ -502,7 +502,7 @@ class Admin(ServiceCalls):
         start: Start = "earliest",
         selector: str = "",
     ) -> AsyncIterator[pb.BrowsedRecord]:
-        """Yields a queue's unsettled records by partition and offset, without leasing them.
+        """Yields a queue's unsettled records by append time, without leasing them.
 
         Args:
             partition, key: Select the records with this partition or key.

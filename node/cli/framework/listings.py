@@ -18,8 +18,8 @@ limit_option = numbers.limit_option(
 )
 
 
-def limited(found: list[T], limit: int) -> list[T]:
+def limited(found: list[T], limit: int, flag: str = "--limit") -> list[T]:
     """Takes the result of a listing whose limit was one higher."""
     if len(found) > limit:
-        failures.warn(f"only the first {limit:,} are listed: narrow the list, or raise --limit")
+        failures.warn(f"only the first {limit:,} are listed: narrow the list, or raise {flag}")
     return found[:limit]

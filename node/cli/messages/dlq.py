@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from heapq import nsmallest
 from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 import click
@@ -15,9 +18,11 @@ from node.cli.completion import complete_subscription, complete_topic
 from node.cli.framework import failures, option, session
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.impacts import confirm_removal, preparing_question
+from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown
 from node.cli.messages.kept_letters import keepers_of, list_kept, summarize_kept
+from node.cli.messages.merged_reader import MergedReader, read_by_time
 from node.cli.messages.read import MESSAGE_BYTES_MAX
 from node.cli.nodes.operations import operate, wait_option
 from quorumq import Client, Reader, Record
@@ -104,45 +109,49 @@ async def _warn_of_delays(client: Client, topic: str) -> bool:
 @limit_option("--count", default=100, help="Maximum number of dead letters to show.")
 @_kept_by
 def list_letters(dead_letter_topic: str, count: int, kept_by: str | None) -> None:
-    """List unsettled dead letters with their source and failure reason."""
-
-    async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
-        """Returns the dead letters, and the number of other records in their topic."""
-        if keepers := await keepers_of(client, dead_letter_topic, kept_by):
-            return await list_kept(client, dead_letter_topic, keepers, count), 0
-        await _warn_of_delays(client, dead_letter_topic)
-        reader = partial(
-            client.reader,
-            dead_letter_topic,
-            follow=False,
-            max_message_bytes=MESSAGE_BYTES_MAX,
-            timeout_ms=int(session.current_settings().timeout_s * 1000),
-        )
-        if (listing := await _list_unsettled(client, dead_letter_topic, count)) is None:
-            return await _read_all(reader(), count)
-        letters, other_count = listing
-        return await _read_listed(reader, letters), other_count
-
-    rows, other_count = session.run(work)
+    """List unsettled dead letters, oldest first, with their source and failure reason."""
+    rows, other_count = session.run(partial(_oldest_letters, dead_letter_topic, count, kept_by))
     if other_count:
         ended = (
-            f". The search ended after {count} of them, see --count" if other_count == count else ""
+            f". The search ended after {count} of them, see --count" if other_count > count else ""
         )
         failures.warn(
             f"{dead_letter_topic} has records that are not dead letters,"
             f" `quorumq read {dead_letter_topic}` shows them{ended}"
         )
+    rows = limited(rows, count, "--count")
     session.current_output().items(rows, _COLUMNS)
+
+
+async def _oldest_letters(
+    topic: str, count: int, kept_by: str | None, client: Client
+) -> tuple[list[dict[str, Any]], int]:
+    """Returns up to one more than `count` dead letters, and the number of other records."""
+    if keepers := await keepers_of(client, topic, kept_by):
+        return await list_kept(client, topic, keepers, count + 1), 0
+    await _warn_of_delays(client, topic)
+    open_reader = partial(
+        client.reader,
+        topic,
+        follow=False,
+        max_message_bytes=MESSAGE_BYTES_MAX,
+        timeout_ms=int(session.current_settings().timeout_s * 1000),
+    )
+    if (listing := await _list_unsettled(client, topic, count + 1)) is None:
+        async with read_by_time(client, open_reader(), open_reader) as reader:
+            return await _read_all(reader, count + 1)
+    letters, other_count = listing
+    return await _read_listed(open_reader, letters, count + 1), other_count
 
 
 async def _list_unsettled(
     client: Client, topic: str, count: int
 ) -> tuple[list[pb.ListedDeadLetter], int] | None:
-    """Returns the first dead letters and the number of other records, at most `count` of each.
+    """Returns the first `count` dead letters of each partition, and the number of other records.
 
     Returns None if a partition cannot list them, because its leader is missing or not upgraded.
     """
-    letters = list[pb.ListedDeadLetter]()
+    letters = defaultdict[int, list[pb.ListedDeadLetter]](list)
     other_count = 0
     token = ""
     while True:
@@ -153,19 +162,31 @@ async def _list_unsettled(
         is_fully_listed = counted == len(page.letters)
         if not is_fully_listed or any(part.HasField("error") for part in page.scanned):
             return None
-        letters += page.letters
+        for letter in page.letters:
+            letters[letter.partition].append(letter)
         other_count += page.other_records
         token = page.next_page_token
+        if token and len(letters[page.scanned[-1].partition]) >= count:
+            token = await _token_after(client, topic, page.scanned[-1].partition)
         # An ordinary topic, given by mistake, may be too long to be read to its end.
-        if not token or max(len(letters), other_count) >= count:
-            return letters[:count], min(other_count, count)
+        if not token or other_count >= count:
+            return [one for found in letters.values() for one in found[:count]], other_count
+
+
+async def _token_after(client: Client, topic: str, partition: int) -> str:
+    """Returns the token that skips the rest of a partition, or none if it is the last one."""
+    # This module is slow to import, and most listings do not need it.
+    from node.delivery.subscriptions.partition_pages import encode_page_token
+
+    (described,) = (await client.admin.metadata(topic)).topics
+    return encode_page_token(partition + 1, 0) if partition + 1 < described.partition_count else ""
 
 
 async def _read_listed(
-    open_reader: Callable[..., Reader], letters: list[pb.ListedDeadLetter]
+    open_reader: Callable[..., Reader], letters: list[pb.ListedDeadLetter], count: int
 ) -> list[dict[str, Any]]:
-    """Reads the records of listed dead letters, which the listing itself lacks."""
-    rows = []
+    """Returns the records of the `count` oldest listed dead letters, which the listing lacks."""
+    rows = list[dict[str, Any]]()
     for partition, group in groupby(letters, lambda letter: letter.partition):
         wanted = {letter.offset: letter for letter in group}
         async with open_reader(partitions=[partition], start=min(wanted)) as records:
@@ -177,22 +198,23 @@ async def _read_listed(
                     rows.append(row | {"subscription": source.source_subscription})
                 if record.offset >= last:
                     break
+        rows = nsmallest(count, rows, key=itemgetter("append_time_ms"))
     return rows
 
 
-async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], int]:
+async def _read_all(reader: Reader | MergedReader, count: int) -> tuple[list[dict[str, Any]], int]:
     """Reads the topic itself, as a fallback for `_list_unsettled`. This includes settled dead
     letters, and waits for partitions that have no leader."""
     rows = list[dict[str, Any]]()
     other_count = 0
-    async with reader as records:
-        async for record in records:
+    async for batch in reader.batches():
+        for record in batch:
             if row := _letter_dict(record):
                 rows.append(row)
             else:
                 other_count += 1
             if count in (len(rows), other_count):
-                break
+                return rows, other_count
     return rows, other_count
 
 

@@ -38,15 +38,20 @@ async def _keeps_letters(client: Client, topic: str, subscription: str) -> bool:
 async def list_kept(
     client: Client, topic: str, keepers: list[str], count: int
 ) -> list[dict[str, Any]]:
-    """Returns at most `count` dead letters, with the fields that those of a topic have."""
-    rows = list[dict[str, Any]]()
+    """Returns the `count` oldest dead letters, with the fields that those of a topic have."""
+    found = list[tuple[pb.BrowsedRecord, str]]()
     states = [pb.RECORD_STATE_DEAD_LETTERING]
     for keeper in keepers:
+        enough = len(found) + count
         async for browsed in client.admin.browse_records(topic, keeper, states=states):
-            rows.append(await _letter_dict(client, topic, browsed) | {"subscription": keeper})
-            if len(rows) == count:
-                return rows
-    return rows
+            found.append((browsed, keeper))
+            if len(found) == enough:
+                break
+    found.sort(key=lambda pair: pair[0].append_time_ms)
+    return [
+        await _letter_dict(client, topic, browsed) | {"subscription": keeper}
+        for browsed, keeper in found[:count]
+    ]
 
 
 async def _letter_dict(client: Client, topic: str, browsed: pb.BrowsedRecord) -> dict[str, Any]:

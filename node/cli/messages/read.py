@@ -19,6 +19,7 @@ from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.framework.session import current_settings, failed, run
+from node.cli.messages.merged_reader import MergedReader, read_by_time, warn_of_transactions
 from node.cli.messages.search import SCAN_RECORDS, Search, parse_filter, parse_offsets
 from node.protocols.activemq.openwire.errors import MalformedFrame
 from node.protocols.activemq.openwire.primitive_maps import read_body
@@ -128,6 +129,8 @@ def command(
 ) -> None:
     """Read records from TOPIC, by default from beginning to end.
 
+    Partitions are merged by append time. With --follow, records are printed as they arrive.
+
     The table format prints one line per record: partition:offset, key and value, separated by tabs.
     Unreadable records are reported on standard error and skipped, and the exit code is nonzero.
     A missing or damaged object in the remote store ends the command instead.
@@ -146,14 +149,21 @@ def command(
     printer = Printer(VALUE if value_only else settings.output)
 
     async def work(client: Client) -> failures.CommandFailed | None:
-        reader = client.reader(
+        open_reader = partial(
+            client.reader,
             topic,
-            partitions=partitions or None,
             **given,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings.timeout_s * 1000),
         )
-        async with reader:
+        whole = open_reader(partitions=partitions or None)
+        if given["follow"]:
+            async with whole:
+                return await _print_records(whole, printer, count, search)
+        async with read_by_time(client, whole, open_reader) as reader:
+            is_held_back = await warn_of_transactions(client, topic, reader.positions)
+            if search is not None:
+                search.is_held_back = is_held_back
             return await _print_records(reader, printer, count, search)
 
     try:
@@ -168,7 +178,7 @@ def command(
 
 
 async def _print_records(
-    reader: Reader, printer: Printer, count: int | None, search: Search | None
+    reader: Reader | MergedReader, printer: Printer, count: int | None, search: Search | None
 ) -> failures.CommandFailed | None:
     """Returns the failure of the last record that could not be read."""
     trouble: failures.CommandFailed | None = None

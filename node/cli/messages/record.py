@@ -10,6 +10,7 @@ import click
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
+from node.cli.framework.listings import limited
 from node.cli.framework.numbers import limit_option
 from node.cli.framework.output import as_dict, record_dict, shown_time
 from node.cli.framework.session import change, current_output, parse_number_pair, run
@@ -103,7 +104,7 @@ def browse(
     count: int,
     **given: Any,
 ) -> None:
-    """List a queue's unsettled records without consuming them.
+    """List a queue's unsettled records, oldest first, without consuming them.
 
     A record is waiting (ready for a consumer), leased (held by a consumer), delayed (scheduled for
     later delivery or a retry) or dead-lettering (given up, and kept or being moved).
@@ -123,11 +124,11 @@ def browse(
             **given,
         ):
             found.append(record)
-            if len(found) == count:
+            if len(found) > count:
                 break
         return found
 
-    rows = [_browsed_dict(record) for record in run(work)]
+    rows = [_browsed_dict(record) for record in limited(run(work), count, "--count")]
     current_output().items(rows, _BROWSE_COLUMNS)
 
 

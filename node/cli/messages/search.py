@@ -45,6 +45,7 @@ class Search:
 
     def __init__(self, wanted: RecordFilter, scan_max: int | None) -> None:
         self.has_stopped = False
+        self.is_held_back = False  # by an open transaction
         self._wanted = wanted
         self._scan_max = scan_max
         self._scanned = 0
@@ -70,7 +71,7 @@ class Search:
 
     def report(self) -> None:
         ending = "reached the end"
-        if self.has_stopped:
+        if self.has_stopped or self.is_held_back:
             pairs = sorted(self._next_offsets.items())
             offsets = ",".join(f"{partition}:{offset}" for partition, offset in pairs)
             ending = f"stopped; continue with --offsets {offsets}"

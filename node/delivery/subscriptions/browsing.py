@@ -41,6 +41,8 @@ from quorumq.v1 import records_pb2
 BYTES_MAX = 1 << 20  # of one answer, but for its last record
 _RECORD_BYTES_MAX = 65_536
 _SCANNED_RECORDS_MAX = 20_000  # for one answer
+# Partitions share a page, and so they share its search.
+_SCANNED_PER_WANTED = 200
 # The caller gives up after 3 s, and a step takes 0.4 s if 200,000 rows wait.
 _SCAN_S = 1.0
 # These bound the work in one iteration of the event loop.
@@ -67,14 +69,14 @@ async def browse(
     response = pb.BrowseRecordsResponse()
     store = local.store
     position = int(request.page_token)
-    scanned = 0
+    scans_left = min(_SCANNED_RECORDS_MAX, _SCANNED_PER_WANTED * request.page_size)
     response_bytes = 0
     deadline = Deadline(_SCAN_S)
     selector = compile_selector(request.selector) if request.selector else None
     only_letters = list(request.states) == [pb.RECORD_STATE_DEAD_LETTERING]
     fetcher = Fetcher()
     await pause_if_due()
-    while scanned < _SCANNED_RECORDS_MAX and deadline.left_s():
+    while scans_left > 0 and deadline.left_s():
         cursor = queue.cursor
         rows = await _rows_from(queue, position, only_letters=only_letters)
         rest = store.machine.next_offset if only_letters else max(position, cursor)
@@ -87,7 +89,7 @@ async def browse(
         addressee = store.machine.mirror.addressee(columns.subscription_id)
         if addressee not in ("", queue.subscription_id):  # The batch is for another queue alone.
             position = stored.row.next_offset
-            scanned += stored.row.record_count
+            scans_left -= stored.row.record_count
             continue
         end = min(begin + _RECORDS_AT_ONCE, stored.row.next_offset, store.machine.next_offset)
         if len(rows) == _RECORDS_AT_ONCE:  # Later records may be in rows that were left out.
@@ -115,7 +117,7 @@ async def browse(
                 response.next_page_token = str(offset + 1)
                 return response
         position = end
-        scanned += end - begin
+        scans_left -= end - begin
         await pause_if_due()
     response.next_page_token = str(position)
     return response

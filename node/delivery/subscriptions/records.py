@@ -7,26 +7,24 @@ from collections.abc import Iterable
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import RequestRefused, bad_request
 from node.base.rpc.fan_out import ask_each
-from node.base.rpc.paging import page_size
 from node.delivery.queue.coverage import PacedFilter
 from node.delivery.queue.leader.leader_link import FindQueue
 from node.delivery.queue.leader.registry import view_queue
 from node.delivery.selectors import check_selector
-from node.delivery.subscriptions.browsing import BYTES_MAX, browse
+from node.delivery.subscriptions.browsed_pages import BrowsedPage
+from node.delivery.subscriptions.browsing import browse
 from node.delivery.subscriptions.consumers import queue_subscription
-from node.delivery.subscriptions.partition_pages import decode_page_token, encode_page_token
+from node.delivery.subscriptions.partition_pages import chosen_partitions
 from node.log.read.offsets import Offsets, check_start
 from node.partition.commands import CancelRecords, PurgeQueue, QueueSought, RecordsCancelled
 from node.store.metadata.catalog_access import CatalogAccess
 from node.store.metadata.partition_router import PartitionRouter, propose
 from node.store.metadata.policies.queues import settings_with_policies
-from node.store.metadata.topics.model import Topic
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, StartPosition
 
 CANCELS_MAX = 1_000
-BROWSE_S = 1.0
 
 
 class AdminRecords:
@@ -45,52 +43,30 @@ class AdminRecords:
     async def browse_records(
         self, request: pb.BrowseRecordsRequest, call: Call
     ) -> pb.BrowseRecordsResponse:
-        """Reads one partition after another, for about BROWSE_S. Raises RequestRefused."""
+        """Merges the partitions by time, searching for about a second. Raises RequestRefused."""
         deadline = Deadline.of(call)
-        size = page_size(request.page_size)
-        scan_deadline = Deadline(BROWSE_S)
         if request.HasField("start"):
             check_start("start", request.start)
         if request.selector:
             check_selector("selector", request.selector)
-        first_partition, offset = decode_page_token(request.page_token)
         topic, subscription = await queue_subscription(self._access, request, deadline)
-        last_partition = topic.partitions - 1
-        if request.HasField("partition"):
-            self._router.group_id(topic, request.partition)  # raises RequestRefused
-            first_partition = max(first_partition, request.partition)
-            last_partition = request.partition
-        leader_request = pb.BrowseRecordsRequest()
-        leader_request.CopyFrom(request)
-        leader_request.ClearField("start")
-        leader_request.subscription = subscription.subscription_id
-        response = pb.BrowseRecordsResponse()
-        for partition in range(first_partition, last_partition + 1):
-            leader_request.page_size = size - len(response.records)
-            if not offset and request.HasField("start"):
-                offset = await self._offset_of(request.start, topic, partition, deadline)
-            leader_request.page_token = str(offset)
-            group_id = topic.group_ids[partition]
-            answer = await self._router.ask(group_id, self._browse, leader_request, deadline)
-            response.records.extend(answer.records)
-            offset = int(answer.next_page_token or 0)
-            if offset:
-                response.next_page_token = encode_page_token(partition, offset)
-                break
-            is_full = len(response.records) == size or response.ByteSize() > BYTES_MAX
-            if partition < last_partition and (is_full or not scan_deadline.left_s()):
-                response.next_page_token = encode_page_token(partition + 1, 0)
-                break
-        return response
+        named = [request.partition] if request.HasField("partition") else []
 
-    async def _offset_of(
-        self, start: StartPosition, topic: Topic, partition: int, deadline: Deadline
-    ) -> int:
-        if start.HasField("offset"):
-            return start.offset
-        query = pb.OffsetQuery(partition=partition, start=start)
-        (result,) = await self._offsets.resolve(topic, [query], deadline)
-        return result.offset
+        async def ask(partition: int, offset: int, size: int) -> pb.BrowseRecordsResponse:
+            part = pb.BrowseRecordsRequest()
+            part.CopyFrom(request)
+            part.ClearField("start")
+            part.subscription = subscription.subscription_id
+            part.page_size = size
+            part.page_token = str(offset)
+            return await self._router.ask(topic.group_ids[partition], self._browse, part, deadline)
+
+        async def find_offset(partition: int, start: StartPosition) -> pb.OffsetResult:
+            query = pb.OffsetQuery(partition=partition, start=start)
+            (result,) = await self._offsets.resolve(topic, [query], deadline)
+            return result
+
+        return await BrowsedPage(request, chosen_partitions(topic, named), ask, find_offset).build()
 
     async def cancel_records(
         self, request: pb.CancelRecordsRequest, call: Call

@@ -116,7 +116,11 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
     "ReadResponse": _response(
         ("records", "next_offsets", "more", "errors"),
         scanned_records=described(COUNT, "With a filter: how many records were examined."),
-        records=_array(schema_reference("StoredRecord")),
+        scanned_until_ms=described(COUNT, "With a filter: the append time of the last of them."),
+        records=described(_array(schema_reference("StoredRecord")), "By append time."),
+        held_back_partitions=described(
+            _array(PARTITION), "Those in which an open transaction hides further records."
+        ),
         next_offsets={"type": "object", "additionalProperties": COUNT},
         more=described(_BOOLEAN, "Whether a readable partition has further records."),
         errors=_array(_PARTITION_ERROR),

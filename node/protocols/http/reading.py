@@ -1,7 +1,7 @@
 """Implements `GET /topics/{topic}/records`, which returns one page of a topic's records.
 
-`_locate` first finds each partition's start and end. `_fill` then reads between them until the page
-is full. The client continues by passing the response's `next_offsets` as `offsets`.
+`_locate` first finds each partition's start and end. `MergedRead` then reads between them, oldest
+first, until the page is full. The client continues by passing `next_offsets` as `offsets`.
 
 A `filter` applies to the full page, so a search costs no more than a read, however little it finds.
 """
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -23,6 +22,7 @@ from node.base.work.steps import completed
 from node.protocols.http import json_input
 from node.protocols.http.exchange import TOPIC_PATH, Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import NUMBER_MAX, UINT32_MAX, JsonObject
+from node.protocols.http.merged_reading import MergedRead, Span
 from node.protocols.http.proto_json import to_json
 from node.protocols.http.record_format import ENCODINGS, record_json, records_json
 from node.v1 import wire_pb2 as wire
@@ -151,16 +151,20 @@ class _RecordPage:
     topic: str
     next_offsets: dict[int, int] = field(default_factory=dict)  # where reading continues
     ends: dict[int, int] = field(default_factory=dict)  # without failed and completed partitions
+    times_ms: dict[int, int] = field(default_factory=dict)  # of the first record, or earlier
+    held_back: list[int] = field(default_factory=list)  # An open transaction follows the end.
     deliveries: list[wire.Delivery] = field(default_factory=list)
     errors: list[tuple[int, errors_pb2.Error]] = field(default_factory=list)
 
-    def unfinished(self) -> list[int]:
-        return [number for number, end in self.ends.items() if self.next_offsets[number] < end]
+    def unfinished(self) -> list[Span]:
+        spans = (
+            Span(number, self.next_offsets[number], end, self.times_ms[number])
+            for number, end in self.ends.items()
+        )
+        return [span for span in spans if span.first < span.end]
 
     def add(self, response: wire.ReadResponse) -> None:
-        event = response.WhichOneof("event")
-        if event not in ("delivery", "record_skipped", "end_of_partition"):
-            return
+        event = response.WhichOneof("event") or ""
         part = getattr(response, event)
         self.next_offsets[part.partition] = max(self.next_offsets[part.partition], part.next_offset)
         if event == "delivery":
@@ -180,7 +184,10 @@ class _RecordPage:
                 scanned += 1
                 if completed(query.filter.steps(delivered.record)):
                     matches.append(record_json(self.topic, delivery, delivered, query.encoding))
-        return {"records": matches, "scanned_records": scanned}
+        search = {"records": matches, "scanned_records": scanned}
+        if self.deliveries:
+            search["scanned_until_ms"] = self.deliveries[-1].append_time_ms
+        return search
 
     def render(self, query: PageQuery) -> JsonObject:
         return {
@@ -188,6 +195,7 @@ class _RecordPage:
             "next_offsets": {str(number): at for number, at in sorted(self.next_offsets.items())},
             "more": bool(self.unfinished()),
             "errors": [{"partition": at, "error": to_json(error)} for at, error in self.errors],
+            **({"held_back_partitions": self.held_back} if self.held_back else {}),
         }
 
 
@@ -206,9 +214,18 @@ async def _read(api: BrokerApi, exchange: Exchange) -> JsonReply:
         raise bad_request("partition", problem)
     page = _RecordPage(topic)
     await _locate(api, page, partitions, query, context)
-    if page.unfinished():
+    if query.last and len(page.unfinished()) > 1:
+        await _find_times(api, page, context)
+    if spans := page.unfinished():
         exchange.transfer.reserve(query.max_bytes)
-        await _fill(api, page, query, context)
+        request = pb.ReadRequest(
+            topic=topic,
+            max_records=query.max_records,
+            max_bytes=query.max_bytes,
+            max_message_bytes=MESSAGE_BYTES_MAX,
+        )
+        for response in await MergedRead(api, context, request).page(spans):
+            page.add(response)
     size = sum(len(delivery.batch) for delivery in page.deliveries)
     if query.filter is not None:
         size = max(size, _FILTERING_BYTES)
@@ -234,10 +251,10 @@ async def _locate(
     for partition in partitions:
         request.queries.add(partition=partition, start=query.start_of(partition))
         request.queries.add(partition=partition)  # Without a start, it asks for the end.
-    deadline = asyncio.get_running_loop().time() + _LOCATE_SHARE * (context.time_remaining() or 0)
-    results = (await api.admin.list_offsets(request, replace(context, deadline=deadline))).results
-    # The results alternate like the queries: a partition's start, and then its end.
-    for partition, first, end in zip(partitions, results[::2], results[1::2], strict=True):
+        request.queries.add(partition=partition, include_uncommitted=True)
+    results = await _list_offsets(api, request, context)
+    for index, partition in enumerate(partitions):
+        first, end, uncommitted_end = results[3 * index : 3 * index + 3]
         if failed := [result.error for result in (first, end) if result.HasField("error")]:
             page.errors.append((partition, failed[0]))
             start = query.start_of(partition)
@@ -245,6 +262,9 @@ async def _locate(
                 page.next_offsets[partition] = start.offset
         else:
             page.ends[partition] = end.offset
+            page.times_ms[partition] = first.time_ms
+            if uncommitted_end.offset > end.offset:
+                page.held_back.append(partition)
             tail = end.offset - query.last if query.last else 0
             page.next_offsets[partition] = max(first.offset, tail)
     if not page.ends:  # Every partition has failed.
@@ -252,29 +272,18 @@ async def _locate(
         raise RequestRefused.from_error(first_error)
 
 
-async def _fill(
-    api: BrokerApi, page: _RecordPage, query: PageQuery, context: RequestContext
-) -> None:
-    request = pb.ReadRequest(
-        topic=page.topic,
-        max_records=query.max_records,
-        max_bytes=query.max_bytes,
-        max_message_bytes=MESSAGE_BYTES_MAX,
-        follow=True,  # The ends are known, so the leaders need not be asked for them again.
-    )
-    for partition in page.unfinished():
-        start = pb.StartPosition(offset=page.next_offsets[partition])
-        request.partitions.add(partition=partition, start=start, until_offset=page.ends[partition])
-    try:
-        async with (
-            asyncio.timeout_at(context.deadline),
-            aclosing(api.fetch(request, context)) as responses,
-        ):
-            async for response in responses:
-                if response.HasField("heartbeat") and page.deliveries:
-                    return  # The caller's quota pauses the Read, so the page ends here.
-                page.add(response)
-    except TimeoutError:
-        if not page.deliveries:
-            text = "nothing could be read in time; no replica answers, or a quota delays the caller"
-            raise RequestRefused("NO_LEADER", text) from None
+async def _find_times(api: BrokerApi, page: _RecordPage, context: RequestContext) -> None:
+    """Finds the times of the first records, whose offsets `_locate` has derived from the ends."""
+    request = admin_pb2.ListOffsetsRequest(topic=page.topic)
+    for span in page.unfinished():
+        request.queries.add(partition=span.partition, start=pb.StartPosition(offset=span.first))
+    for result in await _list_offsets(api, request, context):
+        page.times_ms[result.partition] = result.time_ms
+
+
+async def _list_offsets(
+    api: BrokerApi, request: admin_pb2.ListOffsetsRequest, context: RequestContext
+) -> list[admin_pb2.OffsetResult]:
+    deadline = asyncio.get_running_loop().time() + _LOCATE_SHARE * (context.time_remaining() or 0)
+    response = await api.admin.list_offsets(request, replace(context, deadline=deadline))
+    return list(response.results)

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from node.base.rpc.paging import token_of
 from node.delivery.subscriptions import browsing
 from node.partition.queues.queue import Queue
 from node.store.metadata.topics.model import NUMBER_MAX
@@ -152,8 +153,6 @@ async def test_records_are_seen_in_their_states(cluster: SimCluster) -> None:
         for node_id in cluster.nodes:
             found = await browse(cluster, node_id)
             assert [(row.partition, row.offset, row.state) for row in found] == [
-                (0, 0, WAITING),
-                (0, 1, WAITING),
                 (1, 0, DELAYED),
                 (1, 2, LEASED),
                 (1, 3, DELAYED),
@@ -161,8 +160,10 @@ async def test_records_are_seen_in_their_states(cluster: SimCluster) -> None:
                 (1, 5, LEASED),
                 (1, 6, WAITING),
                 (1, 8, WAITING),
+                (0, 0, WAITING),
+                (0, 1, WAITING),
             ]
-        delayed, leased = found[2:4]
+        delayed, leased = found[:2]
         assert (delayed.delivery_count, delayed.failed_attempts) == (1, 1)
         assert delayed.due_at_ms > cluster.clock.wall_ms()
         assert leased.session_id == consumer.opened.session_id
@@ -170,6 +171,43 @@ async def test_records_are_seen_in_their_states(cluster: SimCluster) -> None:
         assert leased.record == records[2]
         some = await browse(cluster, 2, partition=1, states=[WAITING, DELAYED])
         assert [row.offset for row in some] == [0, 3, 6, 8]
+
+
+@pytest.mark.longer
+@with_topic(partitions=3)
+async def test_pages_merge_the_partitions_by_time(cluster):
+    await create_queue(cluster)
+
+    async def send(partition, keys):
+        batch = batch_of([record(b"job", key=key) for key in keys])
+        await store(cluster, batch, partition=partition)
+
+    for partition in (2, 0, 1, 1, 2):
+        await send(partition, [b"rare", *[b"other"] * 3])
+        await asyncio.sleep(0.01)
+    # These are stored within one millisecond or two.
+    await asyncio.gather(*(send(partition, [b"rare"] * 4) for partition in (2, 1, 0)))
+
+    def places(rows):
+        return [(row.append_time_ms, row.partition, row.offset) for row in rows]
+
+    found = places(await browse(cluster, 2))
+    assert (len(found), found) == (32, sorted(set(found)))
+    assert [partition for _, partition, _ in found[:20:4]] == [2, 0, 1, 1, 2]
+    assert places(await browse(cluster, 3, start={"time_ms": found[8][0]})) == found[8:]
+    assert places(await browse(cluster, 1, start={"offset": 6})) == [
+        place for place in found if place[2] >= 6
+    ]
+
+    # The leader of partition 0 needs several searches to reach its match.
+    for partition, keys in ((0, [b"other"] * 2_500), (0, [b"last"]), (1, [b"last"])):
+        await asyncio.sleep(0.01)
+        await send(partition, keys)
+    last = await browse(cluster, 2, key=b"last")
+    assert [(row.partition, row.offset) for row in last] == [(0, 2_508), (1, 12)]
+    for token in ("x", token_of("1/4"), token_of("7/0/5"), token_of(f"0/0/{2**63}")):
+        request = pb.BrowseRecordsRequest(topic="t", subscription="q", page_token=token)
+        assert (await refused(cluster, 1, methods.BROWSE_RECORDS, request)).reason == "BAD_REQUEST"
 
 
 @with_topic
