@@ -118,6 +118,7 @@ export function createBinding(initial) {
       { name: "destination", label: "Destination", required: true },
       {
         name: "routing_key",
+        type: "verbatim",
         label: "Routing key",
         help: "In a topic exchange, * stands for one word and # for any number.",
       },
@@ -164,20 +165,24 @@ const PROPERTIES = [
     help: "Consumers see it. Both kinds are stored alike.",
   },
   { name: "priority", label: "Priority", type: "integer", placeholder: "0 to 255" },
-  { name: "correlation_id", label: "Correlation id" },
-  { name: "reply_to", label: "Reply to" },
+  { name: "correlation_id", label: "Correlation id", type: "verbatim" },
+  { name: "reply_to", label: "Reply to", type: "verbatim" },
   { name: "expiration", label: "Time to live", type: "duration", placeholder: "Unlimited" },
-  { name: "message_id", label: "Message id" },
+  { name: "message_id", label: "Message id", type: "verbatim" },
   { name: "timestamp", label: "Timestamp", type: "datetime-local" },
-  { name: "type", label: "Message type" },
+  { name: "type", label: "Message type", type: "verbatim" },
   { name: "user_id", label: "User id", help: "It must be the name that you are signed in with." },
-  { name: "app_id", label: "App id" },
+  { name: "app_id", label: "App id", type: "verbatim" },
 ];
 
 /** Converts the form's values to properties as RabbitMQ's management API spells them.
  * @param {import("../components/form.js").Values} values */
 function propertiesOf({ headers = "", delivery_mode, expiration, timestamp, ...others }) {
   const pairs = parseHeaders(headers).map(({ name, value }) => [name, value]);
+  const names = pairs.map(([name]) => name);
+  const repeated = names.find((name, index) => names.indexOf(name) < index);
+  if (repeated !== undefined)
+    throw new Error(`The header "${repeated}" is given twice. AMQP allows each name only once.`);
   return {
     ...others,
     headers: pairs.length ? Object.fromEntries(pairs) : undefined,
@@ -196,6 +201,7 @@ export function publishMessage({ name, namespace }, routingKey) {
     fields: [
       {
         name: "routing_key",
+        type: "verbatim",
         label: "Routing key",
         help: name ? undefined : "The name of a queue.",
       },

@@ -30,7 +30,7 @@ export function publishRecord(topic) {
           tombstone: "Tombstone, which deletes the key from a compacted topic",
         },
       },
-      { name: "key", label: "Key", placeholder: "None" },
+      { name: "key", label: "Key", type: "verbatim", placeholder: "None" },
       {
         name: "headers",
         label: "Headers",
@@ -44,8 +44,8 @@ export function publishRecord(topic) {
         placeholder: "Chosen by the key",
         advanced: true,
       },
-      { name: "subject", label: "Subject", advanced: true },
-      { name: "dedup_id", label: "Dedup id", advanced: true },
+      { name: "subject", label: "Subject", type: "verbatim", advanced: true },
+      { name: "dedup_id", label: "Dedup id", type: "verbatim", advanced: true },
       {
         name: "priority",
         label: "Priority",
@@ -64,6 +64,7 @@ export function publishRecord(topic) {
     ],
     submit: "Publish",
     async run({ value = "", format, headers = "", partition, ...rest }) {
+      if (rest.ttl_ms === 0) throw new Error("Time to live must be longer than 0, or empty.");
       const record = {
         ...rest,
         ...(format === "tombstone"
@@ -92,12 +93,13 @@ export function bytesOf(value, format) {
   return bytes;
 }
 
-/** @param {string} text */
+/** A value keeps its white space, except for one space after the colon.
+ * @param {string} text */
 export function parseHeaders(text) {
   const lines = text.split("\n").filter((line) => line.trim());
   return lines.map((line) => {
     const [name, ...value] = line.split(":");
     if (!value.length) throw new Error(`The header "${line}" must have the form name: value.`);
-    return { name: name.trim(), value: value.join(":").trim() };
+    return { name: name.trim(), value: value.join(":").replace(/^ /, "") };
   });
 }

@@ -14,8 +14,8 @@ import { toast } from "./toasts.js";
 /** @typedef {object} Field
  * @property {string} name
  * @property {string} label
- * @property {"text" | "password" | "lines" | "integer" | "size" | "duration" | "switch"
- *   | "datetime-local"} [type]
+ * @property {"text" | "verbatim" | "password" | "lines" | "integer" | "size" | "duration"
+ *   | "switch" | "datetime-local"} [type] Unlike text, verbatim input is not trimmed.
  * @property {Record<string, string>} [options] The label of each value to choose from.
  * @property {string} [help]
  * @property {string} [placeholder]
@@ -35,6 +35,8 @@ import { toast } from "./toasts.js";
  * @property {(values: Values) => Promise<Content>} run Gets undefined for each empty field, and
  *   returns a message of success. */
 
+const UNTRIMMED = ["verbatim", "password", "lines"];
+
 /** @param {FormOptions} options */
 export function openForm(options) {
   openDialog(html`<${Form} ...${options} />`);
@@ -52,7 +54,7 @@ function inputOf({ type, options }, value) {
  * @param {any} input */
 function parse({ type, label }, input) {
   if (type === "switch") return input;
-  const text = type === "password" || type === "lines" ? input : input?.trim();
+  const text = UNTRIMMED.includes(type ?? "") ? input : input?.trim();
   if (!text) return undefined;
   if (type === "datetime-local") return new Date(text).getTime();
   if (type !== "integer" && type !== "size" && type !== "duration") return text;
@@ -169,7 +171,7 @@ export function Control({ field, input, set, autofocus }) {
     element = html`<textarea rows="4" ...${typed} />`;
   } else {
     const kind = type === "password" || type === "datetime-local" ? type : "text";
-    element = html`<input type=${kind} autocomplete=${type === "password" ? "new-password" : "off"} ...${typed} />`;
+    element = html`<input type=${kind} step=${type === "datetime-local" ? 1 : undefined} autocomplete=${type === "password" ? "new-password" : "off"} ...${typed} />`;
   }
   return html`<div class="field ${type ?? ""}">
     <label for=${id}>${label}</label>${element}${help && html`<small id="${id}-help">${help}</small>`}

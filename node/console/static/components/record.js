@@ -1,6 +1,6 @@
 // Shows one record: its failure if it is a dead letter, its value, headers and attributes.
 
-import { asText, hexDump, jsonTokens, preview, toText } from "../lib/bytes.js";
+import { asText, hexDump, jsonTokens, preview, toHex, toText, wholeText } from "../lib/bytes.js";
 import { count, plural, shortName, size, subscriptionName, timestamp } from "../lib/format.js";
 import { failureOf, ownHeaders, positionText } from "../lib/records.js";
 import { setParams, subscriptionHref, traceHref, useRoute } from "../lib/router.js";
@@ -17,7 +17,18 @@ const HIGHLIGHTED_TOKENS_MAX = 20_000;
 /** @param {Uint8Array | null} bytes */
 export function previewCell(bytes) {
   if (!bytes?.length) return html`<span class="muted">${bytes ? "empty" : "null"}</span>`;
-  return html`<span class="preview">${preview(bytes)}</span>`;
+  return html`<span class="preview">${preview(bytes).replace(/\r?\n|\r/g, "↵")}</span>`;
+}
+
+/** Shows a key, a header or the like with all its white space, and offers to copy it.
+ * @param {string} label
+ * @param {string} text */
+export function verbatim(label, text) {
+  if (!text) return html`<span class="muted">empty</span>`;
+  return html`<span class="copyable">
+    ${code(text)}
+    <button type="button" class="small" aria-label="Copy ${label}" onClick=${() => copy(text)}>Copy</button>
+  </span>`;
 }
 
 /** @param {{record: ShownRecord}} props */
@@ -27,17 +38,17 @@ export function RecordDetails({ record }) {
   const time = (ms) => (ms ? timestamp(ms, true) : undefined);
   return html`<div class="record">
     ${failureDetails(record)}
-    <${Value} record=${record} />
+    <${Value} bytes=${record.value} json=${record.readable} file="${record.partition}-${record.offset}.bin" />
     <h3>Attributes</h3>
     ${facts({
-      Key: record.key ? code(asText(record.key) ?? preview(record.key)) : "None",
+      Key: record.key ? verbatim("key", wholeText(record.key)) : "None",
       "JMS type": record.jms_type,
       Stored: time(record.append_time_ms),
       "Producer's time":
         record.timestamp_ms === record.append_time_ms ? "" : time(record.timestamp_ms),
       "Entry id": record.entry_id && code(record.entry_id),
-      Subject: record.subject && code(record.subject),
-      "Dedup id": record.dedup_id && code(record.dedup_id),
+      Subject: record.subject && verbatim("subject", record.subject),
+      "Dedup id": record.dedup_id && verbatim("dedup id", record.dedup_id),
       Priority: record.priority ? count(record.priority) : "",
       Due: time(record.deliver_at_ms),
       Expires: time(record.expires_at_ms),
@@ -46,7 +57,7 @@ export function RecordDetails({ record }) {
       headers.length > 0 &&
       html`<h3>Headers</h3>
         <dl class="facts">
-          ${headers.map(({ name, type, text }) => html`<dt>${name}</dt><dd title=${type}>${code(text)}</dd>`)}
+          ${headers.map(({ name, type, text }) => html`<dt>${name}</dt><dd title=${type}>${verbatim(`header ${name}`, text)}</dd>`)}
         </dl>`
     }
   </div>`;
@@ -81,11 +92,11 @@ function inLocalTime(entry) {
   return entry.replace(/^\d{4}-[\d-]+T[\d:.]+Z/, (utc) => timestamp(Date.parse(utc), true));
 }
 
-/** @param {{record: ShownRecord}} props */
-function Value({ record }) {
+/** @param {{bytes: Uint8Array | null, json?: Uint8Array, file: string}} props `json` is the readable
+ *   form of a JMS body, and `file` the name of a download. */
+export function Value({ bytes, json, file }) {
   const { params } = useRoute();
-  const bytes = record.value;
-  const readable = record.readable ?? bytes;
+  const readable = json ?? bytes;
   const isCut = (bytes?.length ?? 0) > SHOWN_BYTES_MAX;
   const text = useMemo(() => (readable ? asText(readable) : undefined), [readable]);
   const tokens = useMemo(() => (text && !isCut ? jsonTokens(text) : undefined), [text]);
@@ -105,14 +116,14 @@ function Value({ record }) {
           kind ? html`<span class="json-${kind}">${text}</span>` : text,
         );
   } else {
-    content = format === "hex" ? hexDump(shown) : toText(record.readable ?? shown);
+    content = format === "hex" ? hexDump(shown) : toText(json ?? shown);
   }
   return html`<div class="row spread">
       <h3>Value <span class="muted">${size(bytes.length)}</span></h3>
       <div class="row">
         ${segmented("Format", formats, format, (next) => setParams({ format: next }))}
-        ${text !== undefined && button("Copy", () => copy(text), { kind: "small" })}
-        ${button("Download", () => download(bytes, `${record.partition}-${record.offset}.bin`), { kind: "small" })}
+        ${button("Copy", () => copy(format === "hex" || text === undefined ? toHex(bytes) : text), { kind: "small" })}
+        ${button("Download", () => download(bytes, file), { kind: "small" })}
       </div>
     </div>
     ${isCut && notice("info", `Only the first ${plural(SHOWN_BYTES_MAX, "byte")} are shown. Download the value to see all of it.`)}

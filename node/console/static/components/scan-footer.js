@@ -1,5 +1,7 @@
 import { plural } from "../lib/format.js";
+import { href } from "../lib/router.js";
 import { html } from "../lib/ui.js";
+import { link } from "./page.js";
 import { notice } from "./states.js";
 
 const POSITIONS_SHOWN = 8;
@@ -9,12 +11,23 @@ const POSITIONS_SHOWN = 8;
  * @param {import("../lib/ui.js").Content} ending Describes a scan that is complete. */
 export function scanFooter({ data: scan, busy, more }, ending) {
   if (!scan) return undefined;
-  const [first] = scan.skipped.values();
-  return html`${first && notice("warning", `${plural(scan.skipped.size, "partition")} could not be read: ${first}`)}
+  const { skipped, heldBack } = scan.omissions;
+  const [first] = skipped.values();
+  const complete = first || heldBack.size ? "No others can be read now." : ending;
+  return html`${first && notice("warning", `${plural(skipped.size, "partition")} could not be read: ${first}`)}
+    ${heldBack.size > 0 && heldBackNotice([...heldBack])}
     <footer>
-      <span class="muted">Read ${plural(scan.scanned, "record")}. ${scan.done ? ending : `There are more. ${stop(scan.stoppedAt)}`}</span>
+      <span class="muted">Read ${plural(scan.scanned, "record")}. ${scan.done ? complete : `There are more. ${stop(scan.stoppedAt)}`}</span>
       ${!scan.done && html`<button type="button" class="small" aria-busy=${busy} onClick=${more}>Read more</button>`}
     </footer>`;
+}
+
+/** @param {number[]} partitions */
+function heldBackNotice(partitions) {
+  const where =
+    partitions.length === 1 ? `partition ${partitions[0]}` : plural(partitions.length, "partition");
+  const transaction = link(href(["transactions"]), "open transaction");
+  return notice("info", html`Later records of ${where} wait behind an ${transaction}.`);
 }
 
 /** @param {string[]} positions */

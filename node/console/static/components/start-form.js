@@ -2,8 +2,8 @@
 
 import { timestamp } from "../lib/format.js";
 import { useRoute } from "../lib/router.js";
-import { html, useState } from "../lib/ui.js";
-import { QueryForm } from "./query-form.js";
+import { html, useLayoutEffect, useState } from "../lib/ui.js";
+import { QueryForm, queryKey } from "./query-form.js";
 
 /** @import { Content } from "../lib/ui.js" */
 /** @typedef {{partitions: number, newest?: boolean, search?: string, keep?: string[], children?: Content}} Props */
@@ -21,16 +21,12 @@ export function readStart({ start, at = "" }) {
 /** Sets the URL parameters `partition`, `start`, `at` and, if it has that label, `search` and
  * `filter`. Of the others, it retains those in `keep`.
  * @param {Props} props */
-export function StartForm(props) {
-  const { params } = useRoute();
-  return html`<${Fields} key=${[params.partition, params.start, params.at].join()} ...${props} />`;
-}
-
-/** @param {Props} props */
-function Fields({ partitions, newest, search, keep = [], children }) {
+export function StartForm({ partitions, newest, search, keep = [], children }) {
   const { params } = useRoute();
   const starts = { ...(newest && { newest: "Newest" }), ...STARTS };
-  const [start, setStart] = useState(params.start ?? Object.keys(starts)[0]);
+  const linked = params.start ?? Object.keys(starts)[0];
+  const [start, setStart] = useState(linked);
+  useLayoutEffect(() => setStart(linked), [queryKey(params)]);
   const at = params.start === start ? params.at : "";
   /** The link holds an absolute time, so that it means the same in every time zone.
    * @param {Record<string, string>} values */

@@ -49,7 +49,7 @@ export function fromHex(text) {
 }
 
 /** @param {Uint8Array} bytes */
-function toHex(bytes) {
+export function toHex(bytes) {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
 }
 
@@ -65,7 +65,7 @@ export function hexDump(bytes) {
   return lines.join("\n");
 }
 
-/** Returns the start of the content on one line.
+/** Returns the start of the content.
  * @param {Uint8Array | null} bytes */
 export function preview(bytes) {
   if (bytes === null) return "null";
@@ -75,7 +75,14 @@ export function preview(bytes) {
     const text = asText(start.subarray(0, start.length - cut));
     if (text !== undefined) return start.length < bytes.length ? `${text}…` : text;
   }
-  return `0x ${toHex(bytes.subarray(0, 24))}${bytes.length > 24 ? " …" : ""}`;
+  return `0x ${toHex(start)}${start.length < bytes.length ? " …" : ""}`;
+}
+
+/** Returns all of the content, as text or else in hex.
+ * @param {Uint8Array | null} bytes */
+export function wholeText(bytes) {
+  if (bytes === null) return "null";
+  return asText(bytes) ?? `0x ${toHex(bytes)}`;
 }
 
 /** Indents JSON and classifies its tokens, or returns undefined if `text` is not JSON.

@@ -1,6 +1,6 @@
 // Gives records one shape, whether they come from the data API or from an administrative call.
 
-import { asText, fromBase64, fromText, preview, toText } from "./bytes.js";
+import { fromBase64, fromText, toText, wholeText } from "./bytes.js";
 import { DEATHS_HEADER, latestDeath } from "./deaths.js";
 import { timestamp } from "./format.js";
 import { jmsBody } from "./jms.js";
@@ -25,6 +25,8 @@ import { jmsBody } from "./jms.js";
 /** @typedef {{partition: number, offset: number}} Position */
 
 const DEAD_LETTER_PREFIX = "quorumq-dead-letter-";
+const JSON_ESCAPES = /(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt]){1,1000}/g;
+const ESCAPE_LAYERS_MAX = 3;
 
 /** @param {Position} position */
 export function positionText({ partition, offset }) {
@@ -43,17 +45,12 @@ function decoded(base64) {
   return base64 == null ? null : fromBase64(base64);
 }
 
-/** @param {Uint8Array | null} bytes */
-function bytesText(bytes) {
-  return (bytes && asText(bytes)) ?? preview(bytes);
-}
-
 /** @param {string} name
  * @param {string} type
  * @param {Uint8Array | null} bytes */
 function binaryHeader(name, type, bytes) {
   const death = name === DEATHS_HEADER ? latestDeath(bytes) : undefined;
-  return { name, type, death, text: death ? death.history.join(", ") : bytesText(bytes) };
+  return { name, type, death, text: death ? death.history.join(", ") : wholeText(bytes) };
 }
 
 /** Adds the readable form of a JMS body.
@@ -104,7 +101,7 @@ export function protoHeader(header) {
   const bytes = decoded(header.value);
   if (type === "BYTES") return binaryHeader(header.name, type, bytes);
   const view = bytes?.length === 8 ? new DataView(bytes.buffer) : undefined;
-  let text = bytesText(bytes);
+  let text = wholeText(bytes);
   if (view && type === "INT64") text = String(view.getBigInt64(0));
   if (view && type === "DOUBLE") text = String(view.getFloat64(0));
   if (view && type === "TIMESTAMP_MS") text = timestamp(Number(view.getBigInt64(0)), true);
@@ -153,5 +150,18 @@ export function matcher(search) {
       record.subject ?? "",
       record.dedup_id ?? "",
       ...record.headers.map((header) => `${header.name}=${header.text}`),
-    ].some((text) => text.toLowerCase().includes(wanted));
+    ].some((text) => contains(text, wanted));
+}
+
+/** Also looks behind JSON's escapes, of which JSON within a JSON string has several layers.
+ * @param {string} text
+ * @param {string} wanted In lower case. */
+function contains(text, wanted) {
+  let layer = text;
+  for (let depth = 0; depth <= ESCAPE_LAYERS_MAX; depth++) {
+    if (layer.toLowerCase().includes(wanted)) return true;
+    if (!layer.includes("\\")) break;
+    layer = layer.replace(JSON_ESCAPES, (escapes) => JSON.parse(`"${escapes}"`));
+  }
+  return false;
 }

@@ -1,116 +1,122 @@
 // Reads a topic in bounded rounds and keeps the records that pass a test.
 
-import { recordsPath, request } from "./api.js";
+import { Cursor, groupsOf, Omissions, pairsOf } from "./cursor.js";
+import { NewestFirst } from "./newest.js";
 import { useQuery } from "./query.js";
-import { fromDataApi, withBody } from "./records.js";
 import { useState } from "./ui.js";
 
 /** @import { ShownRecord } from "./records.js" */
 
-// The offsets of this many partitions fit in a URL.
-const GROUP_PARTITIONS = 100;
+const PAGE_RECORDS = 1000;
 const PAGE_BYTES = 1 << 20;
 const ROUND_BYTES = 32 << 20;
 const ROUND_MATCHES = 200;
-export const ROUND_RECORDS = 20_000;
+const ROUND_RECORDS = 20_000;
+// A step backwards begins at its oldest record, so it must be small until the sizes are known.
+const FIRST_STEP_RECORDS = 25;
+const STEP_GROWTH = 8;
 
 /** @typedef {object} ScanOptions
  * @property {string} topic
  * @property {number[]} partitions
  * @property {Record<string, string>} start The query parameters of the first request.
- * @property {number} [newest] Reads this many of each partition's last records instead.
+ * @property {boolean} [newest] Reads backwards from the end instead.
  * @property {string} [filter] An expression of a subscription's filter, which the node applies.
  * @property {(record: ShownRecord) => boolean} [test] */
 
 class Scan {
-  /** @type {ShownRecord[]} */
+  /** The matches, in the order of their append times.
+   * @type {ShownRecord[]} */
   records = [];
-  /** The reason for each partition that could not be read.
-   * @type {Map<number, string>} */
-  skipped = new Map();
+  omissions = new Omissions();
   scanned = 0;
   #options;
-  #group = 0;
-  #scannedInGroup = 0;
-  #offsets = "";
+  #pageRecords;
+  /** @type {ShownRecord[]} */
+  #found = [];
+  /** Those that have more to read.
+   * @type {Cursor[]} */
+  #cursors = [];
+  /** @type {NewestFirst | undefined} */
+  #backwards;
+  #stepRecords = FIRST_STEP_RECORDS;
 
   /** @param {ScanOptions} options */
   constructor(options) {
     this.#options = options;
+    this.#pageRecords = options.test || options.filter ? PAGE_RECORDS : ROUND_MATCHES;
   }
 
   get done() {
-    return this.#group * GROUP_PARTITIONS >= this.#options.partitions.length;
+    return !this.#cursors.length && (this.#backwards?.done ?? true);
   }
 
-  /** Where the next round continues, as pairs of a partition and an offset. */
+  /** Where the next round continues forwards, as pairs of a partition and an offset. */
   get stoppedAt() {
-    return this.#offsets ? this.#offsets.split(",") : [];
+    return this.#backwards ? [] : this.#cursors.flatMap((it) => pairsOf(it.offsets));
+  }
+
+  /** Runs the first round.
+   * @param {AbortSignal} signal */
+  async begin(signal) {
+    const { topic, partitions, start, newest } = this.#options;
+    if (newest) {
+      this.#backwards = new NewestFirst(topic, this.omissions);
+      await this.#backwards.begin(partitions, signal);
+    } else {
+      this.#cursors = groupsOf(partitions).map(
+        (it) => new Cursor(topic, it, start, this.omissions),
+      );
+    }
+    return this.round(signal);
   }
 
   /** Reads until it has enough new matches or has reached a limit of the round.
    * @param {AbortSignal} [signal] */
   async round(signal) {
-    const { newest, filter, test } = this.#options;
-    const [matchesEnd, recordsEnd] = [
-      this.records.length + ROUND_MATCHES,
-      this.scanned + ROUND_RECORDS,
-    ];
+    const matchesEnd = this.records.length + ROUND_MATCHES;
+    const recordsEnd = this.scanned + ROUND_RECORDS;
     let bytes = 0;
-    // Stopping at enough matches would miss the newest ones, which come last.
-    while (!this.done && bytes < ROUND_BYTES && this.scanned < recordsEnd) {
-      if (!newest && this.records.length >= matchesEnd) break;
-      const page = await this.#nextPage(signal);
-      // The node does not report the size of the records that a filter leaves out.
-      if (filter) bytes += PAGE_BYTES;
-      else for (const record of page) bytes += record.value?.length ?? 0;
-      this.records = this.records.concat(test ? page.filter(test) : page);
+    while (!this.done && bytes < ROUND_BYTES) {
+      // The newest records of a step come last, so enough matches do not interrupt it.
+      const isWithinStep = this.#backwards && this.#cursors.length > 0;
+      if (!isWithinStep && this.records.length >= matchesEnd) break;
+      if (this.scanned >= recordsEnd + (isWithinStep ? ROUND_RECORDS : 0)) break;
+      if (this.#backwards && !isWithinStep)
+        this.#cursors = await this.#backwards.step(this.#stepRecords, signal);
+      if (this.#cursors.length) bytes += await this.#readPage(!isWithinStep, signal);
     }
-    const order = newest ? -1 : 1;
+    const order = this.#backwards ? -1 : 1;
     this.records.sort(
-      (a, b) => order * (a.append_time_ms - b.append_time_ms || a.offset - b.offset),
+      (a, b) =>
+        order *
+        (a.append_time_ms - b.append_time_ms || a.partition - b.partition || a.offset - b.offset),
     );
     return this;
   }
 
-  /** @param {AbortSignal} [signal]
-   * @returns {Promise<ShownRecord[]>} */
-  async #nextPage(signal) {
-    const { topic, partitions, start, newest, filter, test } = this.#options;
-    const group = partitions.slice(
-      this.#group * GROUP_PARTITIONS,
-      (this.#group + 1) * GROUP_PARTITIONS,
-    );
-    const from = this.#offsets
-      ? { offsets: this.#offsets }
-      : newest
-        ? { start: `-${newest}` }
-        : start;
-    const size = test || filter || newest ? 1000 : ROUND_MATCHES;
-    const query = new URLSearchParams({ ...from, encoding: "base64", max_records: String(size) });
-    if (filter) query.set("filter", filter);
-    if (!this.#offsets) for (const partition of group) query.append("partition", String(partition));
-    const page = await request("GET", `${recordsPath(topic)}?${query}`, undefined, signal);
-    for (const { partition, error } of page.errors) this.skipped.set(partition, error.message);
-    const scanned = page.scanned_records ?? page.records.length;
+  /** Advances the cursor that is furthest behind, and returns how many bytes that has cost.
+   * @param {boolean} beginsStep
+   * @param {AbortSignal} [signal] */
+  async #readPage(beginsStep, signal) {
+    const { filter, test } = this.#options;
+    const cursor = this.#cursors.reduce((a, b) => (b.timeMs < a.timeMs ? b : a));
+    const { records, scanned } = await cursor.next(this.#pageRecords, filter, signal);
     this.scanned += scanned;
-    this.#scannedInGroup += scanned;
-    const previous = this.#offsets;
-    this.#offsets = Object.entries(page.next_offsets)
-      .filter(([partition]) => !this.skipped.has(Number(partition)))
-      .map((entry) => entry.join(":"))
-      .join();
-    // A busy topic always has more, so reading its newest records ends after their number.
-    const hasNewest = newest && this.#scannedInGroup >= newest * group.length;
-    if (!page.more || hasNewest || !this.#offsets || this.#offsets === previous) {
-      this.#group++;
-      this.#scannedInGroup = 0;
-      this.#offsets = "";
-    }
-    const records = [];
-    for (const it of page.records)
-      records.push(await withBody(fromDataApi(it), it.protocol_data_base64));
-    return records;
+    this.#found.push(...(test ? records.filter(test) : records));
+    this.#cursors = this.#cursors.filter((it) => !it.done);
+    if (beginsStep && cursor.done && scanned < this.#pageRecords / 2)
+      this.#stepRecords = Math.min(this.#stepRecords * STEP_GROWTH, Number.MAX_SAFE_INTEGER);
+    else if (scanned >= this.#pageRecords)
+      this.#stepRecords = Math.min(this.#stepRecords, 2 * this.#pageRecords);
+    // A match waits while another cursor may yet find an earlier one.
+    const untilMs = Math.min(
+      ...this.#cursors.map((it) => (this.#backwards ? Infinity : it.timeMs)),
+    );
+    this.records = this.#found.filter((it) => it.append_time_ms <= untilMs);
+    // The node does not report the size of the records that a filter leaves out.
+    if (filter) return cursor.done ? 0 : PAGE_BYTES;
+    return records.reduce((bytes, it) => bytes + (it.value?.length ?? 0), 0);
   }
 }
 
@@ -118,7 +124,7 @@ class Scan {
  * @param {unknown[]} inputs What `options.test` depends on.
  * @param {ScanOptions} options */
 export function useScan(inputs, options, everyMs = 0) {
-  const query = useQuery([inputs, options], (signal) => new Scan(options).round(signal), everyMs);
+  const query = useQuery([inputs, options], (signal) => new Scan(options).begin(signal), everyMs);
   const [later, setLater] = useState(
     /** @type {{scan?: Scan, busy?: boolean, error?: Error}} */ ({}),
   );

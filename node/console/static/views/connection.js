@@ -6,7 +6,7 @@ import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { addressOf, protocolName } from "../lib/connections.js";
-import { count, duration, NONE, rate, size } from "../lib/format.js";
+import { count, exactQuantity, NONE, rate, size } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { href, navigate } from "../lib/router.js";
@@ -55,7 +55,7 @@ function figures({ held_messages, rates, totals }) {
 
 /** @param {Api.ConnectionInfo} it */
 function details(it) {
-  const heartbeat = it.heartbeat_ms ? duration(it.heartbeat_ms) : "Off";
+  const heartbeat = it.heartbeat_ms ? exactQuantity(it.heartbeat_ms, "duration") : "Off";
   return facts({
     Id: code(it.connection_id),
     Protocol: `${protocolName(it)}${it.is_encrypted ? " with TLS" : ""}`,

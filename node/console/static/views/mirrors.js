@@ -6,7 +6,15 @@ import { empty, loaded, notice } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { mirrors } from "../lib/api.js";
 import { useMirrors } from "../lib/cluster.js";
-import { count, duration, enumLabel, NONE, plural, size, timestamp } from "../lib/format.js";
+import {
+  count,
+  duration,
+  enumLabel,
+  exactQuantity,
+  NONE,
+  plural,
+  timestamp,
+} from "../lib/format.js";
 import { MIRROR_LAG_MS_MAX } from "../lib/problems.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
 import { href } from "../lib/router.js";
@@ -113,7 +121,7 @@ function settings({ config, peer_cluster_id, created_at_ms }) {
     "Into namespace": config.target_namespace,
     "Users and ACLs": config.include_security ? "Copied" : "",
     "Messages at the source": config.drain ? "Removed" : "",
-    "Rate limit": config.bytes_per_s ? `${size(config.bytes_per_s)}/s` : "",
+    "Rate limit": config.bytes_per_s ? `${exactQuantity(config.bytes_per_s, "size")}/s` : "",
     User: config.user,
     TLS: config.tls ? "Yes" : "",
     Created: when(created_at_ms),

@@ -4,11 +4,12 @@ import { createMapping, deleteMapping, deleteRetained, deleteSession } from "../
 import { Dialog, openDialog } from "../components/dialog.js";
 import { badge, button, card, code, knownTab, link, Page, tabs, when } from "../components/page.js";
 import { QueryForm } from "../components/query-form.js";
+import { previewCell, Value } from "../components/record.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { numeric, table, unsortable } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { listAll, mqtt } from "../lib/api.js";
-import { fromBase64, preview } from "../lib/bytes.js";
+import { fromBase64 } from "../lib/bytes.js";
 import { count, NONE, plural, shortName, size } from "../lib/format.js";
 import { MQTT_MAPPING } from "../lib/problems.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
@@ -190,7 +191,7 @@ function Sessions({ namespace }) {
  * @returns {Column<Api.RetainedMessage>[]} */
 const retainedColumns = (namespace) => [
   { label: "Topic", kind: "wide", cell: (it) => it.topic },
-  { label: "Payload", kind: "wide", cell: (it) => code(preview(fromBase64(it.payload))) },
+  { label: "Payload", kind: "wide", cell: (it) => previewCell(fromBase64(it.payload)) },
   numeric("Size", (it) => it.payload_bytes, size),
   numeric("QoS", (it) => it.qos),
   { label: "Client id", cell: (it) => it.client_id || NONE },
@@ -198,13 +199,41 @@ const retainedColumns = (namespace) => [
   {
     label: "Actions",
     kind: "actions",
-    cell: (it) =>
+    cell: (it) => [
+      button(
+        "Show",
+        () => openDialog(html`<${Payload} namespace=${namespace} topic=${it.topic} />`),
+        {
+          kind: "small",
+        },
+      ),
       button("Delete", () => deleteRetained(namespace, it.topic), {
         kind: "small destructive",
         allowed: can("ADMIN", `${namespace}/mqtt.retained`),
       }),
+    ],
   },
 ];
+
+/** Shows the whole payload of a retained message, of which the list has only the beginning.
+ * @param {{namespace: string, topic: string}} props */
+function Payload({ namespace, topic }) {
+  const request = { namespace, topic_filter: topic };
+  const query = useQuery([request], async (signal) => {
+    const { messages } = await filledPage(
+      "",
+      (page_token) => mqtt("ListRetainedMessages", { ...request, page_token }, signal),
+      (page) => page.messages,
+    );
+    if (!messages.length) throw new Error("The message is no longer retained.");
+    return fromBase64(messages[0].payload);
+  });
+  return html`<${Dialog} kind="drawer" title=${topic}>
+    <div class="dialog-body">
+      ${loaded(query, (bytes) => html`<div class="record"><${Value} bytes=${bytes} file="payload.bin" /></div>`)}
+    </div>
+  <//>`;
+}
 
 /** @param {{namespace: string}} props */
 function Retained({ namespace }) {

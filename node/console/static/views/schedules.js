@@ -7,7 +7,7 @@ import { empty, loaded } from "../components/states.js";
 import { numeric, table, unsortable } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { schedules } from "../lib/api.js";
-import { count, duration, NONE, qualifiedName, shortName } from "../lib/format.js";
+import { count, exactQuantity, NONE, qualifiedName, shortName } from "../lib/format.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { queueHref, topicHref, useRoute } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -26,8 +26,8 @@ function timingInWords({ timing }) {
   const parts = timing
     ? [
         timing.cron && `${timing.cron} ${timing.time_zone || "UTC"}`,
-        timing.delay_ms && `after ${duration(timing.delay_ms)}`,
-        (timing.repeat || timing.endless) && `every ${duration(timing.period_ms)}`,
+        timing.delay_ms && `after ${exactQuantity(timing.delay_ms, "duration")}`,
+        (timing.repeat || timing.endless) && `every ${exactQuantity(timing.period_ms, "duration")}`,
         timing.repeat && `${count(timing.repeat + 1)} times`,
       ]
     : [];

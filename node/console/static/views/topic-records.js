@@ -1,21 +1,20 @@
 // Browses and searches the records of a topic without affecting any subscription.
 
-import { card, link } from "../components/page.js";
+import { card } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
 import { scanFooter } from "../components/scan-footer.js";
 import { readStart, StartForm } from "../components/start-form.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { table } from "../components/table.js";
-import { plural, size, timestamp } from "../lib/format.js";
+import { size, timestamp } from "../lib/format.js";
 import { NORMAL_MS } from "../lib/query.js";
 import { matcher, positionText } from "../lib/records.js";
-import { hrefWith, setParams, useRoute } from "../lib/router.js";
-import { ROUND_RECORDS, range, useScan } from "../lib/scan.js";
+import { setParams, useRoute } from "../lib/router.js";
+import { range, useScan } from "../lib/scan.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
-const NEWEST_RECORDS = 150;
 const LIVE_PARTITIONS_MAX = 32;
 
 /** @param {{topic: string, partitions: number}} props */
@@ -30,11 +29,8 @@ function Browser({ topic, partitions: total }) {
   const { search = "", filter = "", start = "newest" } = params;
   const isSearch = Boolean(search || filter);
   const partitions = params.partition ? [Number(params.partition)] : range(total);
-  const newest =
-    start === "newest"
-      ? Math.ceil((isSearch ? ROUND_RECORDS / 2 : NEWEST_RECORDS) / partitions.length)
-      : undefined;
-  const canFollow = Boolean(newest) && !isSearch && partitions.length <= LIVE_PARTITIONS_MAX;
+  const newest = start === "newest";
+  const canFollow = newest && !isSearch && partitions.length <= LIVE_PARTITIONS_MAX;
   const isLive = canFollow && params.live === "1";
   const test = search ? matcher(search) : undefined;
   const query = useScan(
@@ -42,9 +38,8 @@ function Browser({ topic, partitions: total }) {
     { topic, partitions, start: readStart(params), newest, filter, test },
     isLive ? NORMAL_MS : 0,
   );
-  const ending = newest
-    ? html`These are up to ${plural(newest, "record")} from the end of each partition. ${link(hrefWith({ start: "oldest", page: "" }), isSearch ? "Search from the oldest" : "Read from the oldest")}`
-    : "This is the end of the topic.";
+  const whole = params.partition ? "partition" : "topic";
+  const ending = `This is the ${newest ? "beginning" : "end"} of the ${whole}.`;
   const live = html`<label class="row">
     <input type="checkbox" checked=${isLive} disabled=${!canFollow} onChange=${() => setParams({ live: isLive ? "" : "1" })} />Live
   </label>`;

@@ -6,7 +6,7 @@ import { empty } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
 import { numeric, table, unsortable } from "../components/table.js";
 import { admin } from "../lib/api.js";
-import { duration, shortName, size } from "../lib/format.js";
+import { exactQuantity, shortName, size } from "../lib/format.js";
 import { useListStatistics } from "../lib/listing.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { topicHref } from "../lib/router.js";
@@ -17,10 +17,13 @@ import { html } from "../lib/ui.js";
 export function retentionText(config) {
   const { retention_ms, retention_bytes, retention_consumed, compaction } = config;
   const { local_retention_ms: localMs, local_retention_bytes: localBytes } = config;
-  const local = [localMs && duration(localMs), localBytes && size(localBytes)].filter(Boolean);
+  const local = [
+    localMs && exactQuantity(localMs, "duration"),
+    localBytes && exactQuantity(localBytes, "size"),
+  ].filter(Boolean);
   const limits = [
-    retention_ms && duration(retention_ms),
-    retention_bytes && size(retention_bytes),
+    retention_ms && exactQuantity(retention_ms, "duration"),
+    retention_bytes && exactQuantity(retention_bytes, "size"),
     retention_consumed && "until consumed",
     compaction && "latest of each key",
   ];

@@ -2,11 +2,12 @@
 
 import { button, card, code, facts, link, Page } from "../components/page.js";
 import { QueryForm } from "../components/query-form.js";
+import { verbatim } from "../components/record.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { table } from "../components/table.js";
 import { stateBadge, timeline } from "../components/timeline.js";
 import { admin } from "../lib/api.js";
-import { fromBase64, fromText, preview, toBase64 } from "../lib/bytes.js";
+import { fromBase64, fromText, toBase64, wholeText } from "../lib/bytes.js";
 import { plural, shortName, size, subscriptionName, timestamp } from "../lib/format.js";
 import { findTopic, readable } from "../lib/names.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
@@ -191,9 +192,9 @@ function traceOf(trace) {
     Producer:
       producer &&
       html`${code(shortName(producer.name) || `id ${producer.producer_id}`)}, sequence ${producer.sequence}`,
-    Key: record?.key === undefined ? "" : code(preview(fromBase64(record.key))),
-    "Dedup id": record?.dedup_id && code(record.dedup_id),
-    "SNS topic": snsTopic && code(preview(fromBase64(snsTopic))),
+    Key: record?.key === undefined ? "" : verbatim("key", wholeText(fromBase64(record.key))),
+    "Dedup id": record?.dedup_id && verbatim("dedup id", record.dedup_id),
+    "SNS topic": snsTopic && code(wholeText(fromBase64(snsTopic))),
     "Value size": trace.value_bytes === undefined ? "" : size(trace.value_bytes),
     traceparent: traceparent && code(traceparent.text),
     [origin?.kind === "ORIGIN_KIND_REDRIVE" ? "Redriven copy of" : "Dead letter of"]: source

@@ -8,7 +8,15 @@ import { numeric, table, unsortable } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { transactionLink } from "../components/withheld.js";
 import { ApiError, transactions } from "../lib/api.js";
-import { duration, enumLabel, NONE, plural, qualifiedName, shortName } from "../lib/format.js";
+import {
+  duration,
+  enumLabel,
+  exactQuantity,
+  NONE,
+  plural,
+  qualifiedName,
+  shortName,
+} from "../lib/format.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { href, navigate, topicHref, useRoute } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -29,7 +37,7 @@ const COLUMNS = [
   { label: "Transactional id", kind: "wide", cell: (it) => nameOf(it) || NONE },
   { label: "State", cell: stateBadge },
   { label: "Began", cell: (it) => when(it.started_at_ms) },
-  { label: "Timeout", cell: (it) => duration(it.timeout_ms) },
+  { label: "Timeout", cell: (it) => exactQuantity(it.timeout_ms, "duration") },
   numeric("Partitions", (it) => it.participant_count),
   { label: "Principal", cell: (it) => it.principal || NONE },
   {
@@ -114,7 +122,7 @@ function details(it) {
     "Transactional id": nameOf(it) && code(nameOf(it)),
     Principal: it.principal,
     Began: when(it.started_at_ms),
-    Timeout: duration(it.timeout_ms),
+    Timeout: exactQuantity(it.timeout_ms, "duration"),
     "Aborted because": it.abort_reason,
     Coordinator: link(href(["nodes", node]), `Node ${node}`),
   });
