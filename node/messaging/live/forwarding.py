@@ -33,7 +33,13 @@ GAPS = peer_method("live.gaps", pb.LiveGaps, Empty)
 ATTEMPT_S = 1.0
 TOPICS_MAX = 256  # Further ones are reported as a gap in all topics of their namespace.
 _PAUSE_S = 0.5
-_ALL_TOPICS = ""
+ALL_TOPICS = ""
+# The kinds of space whose gaps are reported, each with its field in LiveGaps.
+GAP_FIELDS = {
+    SpaceKind.MQTT_QOS_1_2: "gaps",
+    SpaceKind.CHANNELS: "channel_gaps",
+    SpaceKind.SHARD_CHANNELS: "shard_channel_gaps",
+}
 
 
 @dataclass(slots=True, eq=False)
@@ -153,8 +159,9 @@ def _report(parcel: _Forwarded, count: int) -> None:
 class GapReporter:
     """Tells another node which messages it has missed, so that its subscribers learn it.
 
-    Only MQTT's QoS 1 and 2 promise a delivery, so other gaps are not reported. A report is repeated
-    until the node has it, and goes through other nodes if the link is cut.
+    A Redis subscriber that stays connected expects every message, and so does one at MQTT's QoS 1
+    or 2. A report is repeated until the node has it, and goes through other nodes if the link is
+    cut.
     """
 
     def __init__(self, node_id: int, cluster: Cluster, tasks: TaskGroup) -> None:
@@ -162,15 +169,15 @@ class GapReporter:
         self._cluster = cluster
         self._tasks = tasks
         self._now = asyncio.get_running_loop().time
-        self._missed: dict[tuple[str, str], float] = {}  # the latest time, by namespace and topic
+        self._missed: dict[tuple[Space, str], float] = {}  # the latest time, by space and topic
         self._is_reporting = False
 
     def note(self, message: LiveMessage, published_at: float) -> None:
-        if message.space.kind is not SpaceKind.MQTT_QOS_1_2:
+        if message.space.kind not in GAP_FIELDS:
             return
-        key = message.space.namespace, message.topic
+        key = message.space, message.topic
         if key not in self._missed and len(self._missed) >= TOPICS_MAX:
-            key = message.space.namespace, _ALL_TOPICS
+            key = message.space, ALL_TOPICS
         self._missed[key] = max(published_at, self._missed.get(key, published_at))
         if not self._is_reporting:
             with suppress(TaskGroupClosing):
@@ -193,8 +200,9 @@ class GapReporter:
         sent = dict(self._missed)
         now = self._now()
         request = pb.LiveGaps(node_id=self._node_id)
-        for (namespace, topic), at in sent.items():
-            request.gaps.add(namespace=namespace, topic=topic, age_ms=int((now - at) * 1000))
+        for (space, topic), at in sent.items():
+            gaps = getattr(request, GAP_FIELDS[space.kind])
+            gaps.add(namespace=space.namespace, topic=topic, age_ms=int((now - at) * 1000))
         try:
             await self._cluster.calls.ask(via, GAPS, request, timeout_s=2 * ATTEMPT_S)
         except PeerError:

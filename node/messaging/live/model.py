@@ -61,7 +61,7 @@ class Subscriber(Protocol):
 class LiveSubscription:
     """`pattern` is a topic, unless `has_wildcards`. It is then a topic filter in MQTT's spaces, and
     a glob of Latin-1 characters in the others. `options` belong to the subscriber.
-    `on_gap` is called if another node reports that a matching message has not arrived."""
+    `on_gap` is called if a matching message may have been lost on its way."""
 
     space: Space
     pattern: str

@@ -24,8 +24,10 @@ from node.base.counters import NodeCounters
 from node.base.rpc.fan_out import ask_all
 from node.base.work.budget import WorkBudget
 from node.messaging.live.forwarding import (
+    ALL_TOPICS,
     ATTEMPT_S,
     FORWARD,
+    GAP_FIELDS,
     GAPS,
     QUIET_S,
     SILENCE_S_MAX,
@@ -43,6 +45,9 @@ _FAREWELL = peer_method("live.farewell", pb.LiveFarewell, Empty)
 _REPORTED_S = QUIET_S + 0.1
 _BEHIND_BYTES = 128 << 10
 _ROOM_POLL_S = 0.005
+_CONTACT_POLL_S = 0.5
+_SILENCE_MS_MAX = SILENCE_S_MAX * 1000
+_CHANNEL_KINDS = SpaceKind.CHANNELS, SpaceKind.SHARD_CHANNELS
 _is_congested = attrgetter("is_congested")
 
 
@@ -68,6 +73,7 @@ class LiveFanOut:
         self._reported_before_restart_until = self._now() + _REPORTED_S
         self._stopped: set[int] = set()  # Nodes that have said farewell need no announcement.
         self._announcements: dict[asyncio.Task[None], None] = {}
+        self._watching: asyncio.Task[None] | None = None  # runs `_watch_contact`
         cluster.calls.serve(FORWARD, self._serve_forward)
         cluster.calls.serve(_ANNOUNCE, self._serve_announcement)
         cluster.calls.serve(_FAREWELL, self._serve_farewell)
@@ -112,6 +118,9 @@ class LiveFanOut:
             subscribers = self._spaces[space] = SpaceSubscribers(space.kind)
             if space.kind is not SpaceKind.TEMPORARY_TOPIC:
                 self._announce()
+            if space.kind in _CHANNEL_KINDS and (self._watching is None or self._watching.done()):
+                with suppress(TaskGroupClosing):
+                    self._watching = self._tasks.start(self._watch_contact(), name="live contact")
         subscription.active_since = self._now()
         subscribers.add(subscription)
         self.counters.live_subscriptions_now += 1
@@ -176,10 +185,37 @@ class LiveFanOut:
             if not cluster.is_alive(request.node_id):
                 raise PeerError("RETRY", f"node {request.node_id} is silent")
             return await cluster.calls.ask(request.node_id, GAPS, request, timeout_s=ATTEMPT_S)
-        for gap in request.gaps:
-            if subscribers := self._spaces.get(Space(SpaceKind.MQTT_QOS_1_2, gap.namespace)):
-                await self._work.run(subscribers.reporting_gap(gap.topic, now - gap.age_ms / 1000))
+        for kind, field in GAP_FIELDS.items():
+            for gap in getattr(request, field):
+                if subscribers := self._spaces.get(Space(kind, gap.namespace)):
+                    published_at = now - gap.age_ms / 1000
+                    await self._work.run(subscribers.reporting_gap(gap.topic, published_at))
         return Empty()
+
+    async def _watch_contact(self) -> None:
+        """Reports a gap to the subscribers of channels when this node loses most of the others,
+        whose own reports cannot arrive then. It does so once, because Pub/Sub needs no majority.
+        """
+        was_cut_off = self._is_cut_off()
+        while any(space.kind in _CHANNEL_KINDS for space in self._spaces):
+            is_cut_off = self._is_cut_off()
+            if is_cut_off and not was_cut_off:
+                for space, subscribers in list(self._spaces.items()):
+                    if space.kind in _CHANNEL_KINDS:
+                        await self._work.run(subscribers.reporting_gap(ALL_TOPICS, self._now()))
+            was_cut_off = is_cut_off
+            await asyncio.sleep(_CONTACT_POLL_S)
+
+    def _is_cut_off(self) -> bool:
+        """Returns whether at least half of the nodes may have given up messages for this one."""
+        cluster = self._cluster
+        machine_of = cluster.catalog.machine_of
+        own = machine_of(cluster.node_id)
+        nodes = {machine_of(member.node_id) for member in cluster.catalog.members()}
+        heard = {
+            machine_of(one) for one in cluster.peers if cluster.silence_ms(one) < _SILENCE_MS_MAX
+        }
+        return len(nodes) > 1 and 2 * len(nodes & {own, *heard}) <= len(nodes)
 
     # --- publishing
 
@@ -212,6 +248,8 @@ class LiveFanOut:
                     self._work.start(subscribers.delivering())
                 return
             self.counters.live_dropped_messages += 1
+            if message.space.kind in GAP_FIELDS:
+                self._work.start(subscribers.reporting_gap(message.topic, self._now()))
         elif message.on_unmatched is not None:
             message.rule_out_node()
         if done is not None:

@@ -97,6 +97,7 @@ async def _subscribe(form: Form, session: ClientSession, args: Sequence[bytes]) 
     def prepare(name: bytes) -> None:
         if (text := _text(name)) not in subscriber.tables[form]:
             new[text] = LiveSubscription(space, text, is_pattern, subscriber)
+            new[text].on_gap = subscriber.missed_messages
 
     def add(name: bytes) -> bytes:
         if (subscription := new.get(_text(name))) is not None:

@@ -147,6 +147,11 @@ class ChannelSubscriber:
         self.close()
         self._client.abort(why)
 
+    def missed_messages(self) -> None:
+        """Closes the connection, which is the only sign of a loss that Redis clients know."""
+        if not self.is_closed:
+            self.evict("it may have missed messages")
+
     # --- messages
 
     def deliver_live(self, message: LiveMessage, matches: Sequence[LiveSubscription]) -> int:

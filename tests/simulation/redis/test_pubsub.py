@@ -179,3 +179,40 @@ def test_a_command_beyond_a_limit_fails_whole_and_many_subscriptions_end_with_re
             assert counters(cluster, 1).live_subscriptions_now == 0
 
     with_redis.run(scenario, nodes=1)
+
+
+@pytest.mark.longer
+@with_redis
+async def test_the_subscribers_of_a_node_that_is_cut_off_are_disconnected(cluster):
+    forms = "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"
+    cut_off = [await subscribed(cluster, 3, form, "a") for form in forms]
+    bystander = await subscribed(cluster, 2, "SUBSCRIBE", "a")
+    for other in (1, 2):
+        cluster.network.block(3, other)
+        cluster.network.block(other, 3)
+    await asyncio.sleep(SILENCE_S_MAX + 1)
+    assert [client.is_closed for client in cut_off] == [True] * 3
+
+    again, unaffected = [await subscribed(cluster, 3, "SUBSCRIBE", name) for name in "ab"]
+    assert await cluster.connect(3).call("PUBLISH", "a", "local") == 1
+    await asyncio.sleep(1)
+    assert await cluster.connect(1).call("PUBLISH", "a", "missed") == 1
+    await asyncio.sleep(2 * SILENCE_S_MAX)
+    assert not again.is_closed
+    cluster.network.heal()
+    await cluster.until(lambda: again.is_closed, "the report of the gap")
+    assert (bystander.is_closed, unaffected.is_closed) == (False, False)
+
+
+@pytest.mark.longer
+@with_redis
+async def test_one_cut_link_disconnects_only_those_who_miss_a_message(cluster):
+    missing = await subscribed(cluster, 3, "SSUBSCRIBE", "a")
+    others = [
+        await subscribed(cluster, 3, *one) for one in (("SUBSCRIBE", "a"), ("SSUBSCRIBE", "b"))
+    ]
+    cluster.network.block(1, 3)
+    cluster.network.block(3, 1)
+    assert await cluster.connect(1).call("SPUBLISH", "a", "missed") == 0
+    await asyncio.sleep(2 * SILENCE_S_MAX)
+    assert [client.is_closed for client in (missing, *others)] == [True, False, False]
