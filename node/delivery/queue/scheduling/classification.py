@@ -183,6 +183,8 @@ class Classifier:
                 self.plain_priority = priority
             if row_features(stored) & ADDRESSED:
                 self._addressed_end = stored.next_offset
+                if not self._is_addressee(stored):  # It counts as backlog until it is classified.
+                    self.require(stored.next_offset)
             if not has_time():
                 return False
         return True
@@ -372,9 +374,7 @@ class Classifier:
         settings = self._settings
         wanted = range_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
-            named = reader.columns(stored).subscription_id
-            is_own = reader.store.machine.mirror.addressee(named) == self._queue.subscription_id
-            return wanted if is_own else 0, count
+            return wanted if self._is_addressee(stored) else 0, count
         if skipped := self._skipped_by_group(stored, first):
             return 0, min(count, skipped)
         if settings.subject_filter:
@@ -386,6 +386,11 @@ class Classifier:
         if wanted and settings.selector:
             wanted, count = self._apply_selector(stored, first, wanted, count)
         return wanted, count
+
+    def _is_addressee(self, stored: RecordRow) -> bool:
+        """Returns whether a redriven batch is meant for this queue."""
+        named = self._reader.columns(stored).subscription_id
+        return self._reader.store.machine.mirror.addressee(named) == self._queue.subscription_id
 
     def _apply_selector(
         self, stored: RecordRow, first: int, wanted: int, count: int

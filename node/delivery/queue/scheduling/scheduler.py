@@ -529,7 +529,11 @@ class LeaseScheduler:
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
-            plan.has_more_work |= not (is_scanned or self.wanted) and bool(queue.sessions)
+            # Even an unused queue must find the records that were redriven to another one.
+            needs_scan = (
+                queue.sessions or position < self._store.machine.redrives.last_returned.stop
+            )
+            plan.has_more_work |= not (is_scanned or self.wanted) and bool(needs_scan)
             position = self._advance_cursor(leases, now_ms, settings)
             if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
                 position = self._reserve_new(leases, reserves, position)
