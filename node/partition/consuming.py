@@ -222,12 +222,16 @@ def commit_positions(machine: Partition, command: c.CommitPositions) -> c.Positi
     results = []
     for commit in command.commits:
         before = balance.stable_position(machine, commit.subscription_id)
+        previous = machine.positions.get(commit.subscription_id)
         result = machine.positions.commit(
             commit,
             next_offset=machine.next_offset,
             log_time_ms=machine.log_time_ms,
             count_max=machine.positions_max,
         )
+        if not commit.cause:
+            current = machine.positions.get(commit.subscription_id)
+            removals.count_consumption(machine, previous, current)
         is_ordinary = machine.first_offset < before <= commit.position and not commit.cause
         if not is_ordinary:  # An ordinary commit is counted later.
             removals.count_stream_move(machine, commit.subscription_id, before, commit.cause)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from node.partition import commands as c
 from node.partition.accounts.balance import stable_position, start_stream_account
-from node.partition.accounts.removals import count_stream_move
+from node.partition.accounts.removals import count_consumption, count_stream_move
 from node.partition.commands import CommandRefused, Reason, StageInputs
 from node.partition.partition import Partition
 from node.partition.queues import prepared_acks
@@ -147,6 +147,7 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
         subscription_id: stable_position(machine, subscription_id)
         for subscription_id in machine.positions.staged_in(transaction)
     }
+    previous = {one: machine.positions.get(one) for one in before}
     machine.positions.end_transaction(
         transaction,
         is_committed=is_committed,
@@ -155,3 +156,5 @@ def end_inputs(machine: Partition, transaction: int, *, is_committed: bool) -> N
     )
     for subscription_id, position in before.items():
         count_stream_move(machine, subscription_id, position)
+        current = machine.positions.get(subscription_id)
+        count_consumption(machine, previous[subscription_id], current)

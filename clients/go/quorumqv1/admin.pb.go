@@ -331,6 +331,58 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
+type ProblemSeverity int32
+
+const (
+	ProblemSeverity_PROBLEM_SEVERITY_UNSPECIFIED ProblemSeverity = 0
+	ProblemSeverity_PROBLEM_SEVERITY_NOTICE      ProblemSeverity = 1
+	ProblemSeverity_PROBLEM_SEVERITY_WARNING     ProblemSeverity = 2
+	ProblemSeverity_PROBLEM_SEVERITY_CRITICAL    ProblemSeverity = 3
+)
+
+// Enum value maps for ProblemSeverity.
+var (
+	ProblemSeverity_name = map[int32]string{
+		0: "PROBLEM_SEVERITY_UNSPECIFIED",
+		1: "PROBLEM_SEVERITY_NOTICE",
+		2: "PROBLEM_SEVERITY_WARNING",
+		3: "PROBLEM_SEVERITY_CRITICAL",
+	}
+	ProblemSeverity_value = map[string]int32{
+		"PROBLEM_SEVERITY_UNSPECIFIED": 0,
+		"PROBLEM_SEVERITY_NOTICE":      1,
+		"PROBLEM_SEVERITY_WARNING":     2,
+		"PROBLEM_SEVERITY_CRITICAL":    3,
+	}
+)
+
+func (x ProblemSeverity) Enum() *ProblemSeverity {
+	p := new(ProblemSeverity)
+	*p = x
+	return p
+}
+
+func (x ProblemSeverity) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ProblemSeverity) Descriptor() protoreflect.EnumDescriptor {
+	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+}
+
+func (ProblemSeverity) Type() protoreflect.EnumType {
+	return &file_quorumq_v1_admin_proto_enumTypes[6]
+}
+
+func (x ProblemSeverity) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ProblemSeverity.Descriptor instead.
+func (ProblemSeverity) EnumDescriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+}
+
 type TransferKind int32
 
 const (
@@ -364,11 +416,11 @@ func (x TransferKind) String() string {
 }
 
 func (TransferKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[6].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
 }
 
 func (TransferKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[6]
+	return &file_quorumq_v1_admin_proto_enumTypes[7]
 }
 
 func (x TransferKind) Number() protoreflect.EnumNumber {
@@ -377,7 +429,7 @@ func (x TransferKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TransferKind.Descriptor instead.
 func (TransferKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 type OperationKind int32
@@ -425,11 +477,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[7].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[7]
+	return &file_quorumq_v1_admin_proto_enumTypes[8]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -438,7 +490,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 type OperationState int32
@@ -480,11 +532,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[8].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[8]
+	return &file_quorumq_v1_admin_proto_enumTypes[9]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -493,7 +545,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 type RecordPresence int32
@@ -535,11 +587,11 @@ func (x RecordPresence) String() string {
 }
 
 func (RecordPresence) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[9].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
 }
 
 func (RecordPresence) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[9]
+	return &file_quorumq_v1_admin_proto_enumTypes[10]
 }
 
 func (x RecordPresence) Number() protoreflect.EnumNumber {
@@ -548,7 +600,7 @@ func (x RecordPresence) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RecordPresence.Descriptor instead.
 func (RecordPresence) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 type OriginKind int32
@@ -584,11 +636,11 @@ func (x OriginKind) String() string {
 }
 
 func (OriginKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[10].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
 }
 
 func (OriginKind) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[10]
+	return &file_quorumq_v1_admin_proto_enumTypes[11]
 }
 
 func (x OriginKind) Number() protoreflect.EnumNumber {
@@ -597,7 +649,7 @@ func (x OriginKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OriginKind.Descriptor instead.
 func (OriginKind) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 type TraceState int32
@@ -666,11 +718,11 @@ func (x TraceState) String() string {
 }
 
 func (TraceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[11].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[12].Descriptor()
 }
 
 func (TraceState) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[11]
+	return &file_quorumq_v1_admin_proto_enumTypes[12]
 }
 
 func (x TraceState) Number() protoreflect.EnumNumber {
@@ -679,7 +731,7 @@ func (x TraceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TraceState.Descriptor instead.
 func (TraceState) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 type WaitReason int32
@@ -760,11 +812,11 @@ func (x WaitReason) String() string {
 }
 
 func (WaitReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_quorumq_v1_admin_proto_enumTypes[12].Descriptor()
+	return file_quorumq_v1_admin_proto_enumTypes[13].Descriptor()
 }
 
 func (WaitReason) Type() protoreflect.EnumType {
-	return &file_quorumq_v1_admin_proto_enumTypes[12]
+	return &file_quorumq_v1_admin_proto_enumTypes[13]
 }
 
 func (x WaitReason) Number() protoreflect.EnumNumber {
@@ -773,7 +825,7 @@ func (x WaitReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WaitReason.Descriptor instead.
 func (WaitReason) EnumDescriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 type TopicConfig struct {
@@ -2866,6 +2918,7 @@ type SubscriptionPartition struct {
 	AttemptLimitDroppedRecords uint64                 `protobuf:"varint,14,opt,name=attempt_limit_dropped_records,json=attemptLimitDroppedRecords,proto3" json:"attempt_limit_dropped_records,omitempty"`
 	BlockingTransaction        *PartitionTransaction  `protobuf:"bytes,15,opt,name=blocking_transaction,json=blockingTransaction,proto3,oneof" json:"blocking_transaction,omitempty"`
 	Account                    *MessageAccount        `protobuf:"bytes,16,opt,name=account,proto3,oneof" json:"account,omitempty"`
+	HasNoOffset                bool                   `protobuf:"varint,17,opt,name=has_no_offset,json=hasNoOffset,proto3" json:"has_no_offset,omitempty"`
 	unknownFields              protoimpl.UnknownFields
 	sizeCache                  protoimpl.SizeCache
 }
@@ -3010,6 +3063,13 @@ func (x *SubscriptionPartition) GetAccount() *MessageAccount {
 		return x.Account
 	}
 	return nil
+}
+
+func (x *SubscriptionPartition) GetHasNoOffset() bool {
+	if x != nil {
+		return x.HasNoOffset
+	}
+	return false
 }
 
 type DescribeSubscriptionResponse struct {
@@ -3212,6 +3272,7 @@ type ConsumerGroupInfo struct {
 	MemberCount   *uint32                `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3,oneof" json:"member_count,omitempty"`
 	LagRecords    *uint64                `protobuf:"varint,9,opt,name=lag_records,json=lagRecords,proto3,oneof" json:"lag_records,omitempty"`
 	Type          string                 `protobuf:"bytes,10,opt,name=type,proto3" json:"type,omitempty"`
+	HasNoOffsets  bool                   `protobuf:"varint,20,opt,name=has_no_offsets,json=hasNoOffsets,proto3" json:"has_no_offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3314,6 +3375,13 @@ func (x *ConsumerGroupInfo) GetType() string {
 		return x.Type
 	}
 	return ""
+}
+
+func (x *ConsumerGroupInfo) GetHasNoOffsets() bool {
+	if x != nil {
+		return x.HasNoOffsets
+	}
+	return false
 }
 
 type ConsumerGroupMember struct {
@@ -6984,6 +7052,130 @@ func (*GetClusterRequest) Descriptor() ([]byte, []int) {
 	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
+type Problem struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Severity      ProblemSeverity        `protobuf:"varint,2,opt,name=severity,proto3,enum=quorumq.v1.ProblemSeverity" json:"severity,omitempty"`
+	Summary       string                 `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	Advice        string                 `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
+	Value         float64                `protobuf:"fixed64,5,opt,name=value,proto3" json:"value,omitempty"`
+	NodeId        uint64                 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Topic         string                 `protobuf:"bytes,7,opt,name=topic,proto3" json:"topic,omitempty"`
+	Subscription  string                 `protobuf:"bytes,8,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Mirror        string                 `protobuf:"bytes,9,opt,name=mirror,proto3" json:"mirror,omitempty"`
+	OperationId   string                 `protobuf:"bytes,10,opt,name=operation_id,json=operationId,proto3" json:"operation_id,omitempty"`
+	TransactionId string                 `protobuf:"bytes,11,opt,name=transaction_id,json=transactionId,proto3" json:"transaction_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Problem) Reset() {
+	*x = Problem{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Problem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Problem) ProtoMessage() {}
+
+func (x *Problem) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Problem.ProtoReflect.Descriptor instead.
+func (*Problem) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+}
+
+func (x *Problem) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Problem) GetSeverity() ProblemSeverity {
+	if x != nil {
+		return x.Severity
+	}
+	return ProblemSeverity_PROBLEM_SEVERITY_UNSPECIFIED
+}
+
+func (x *Problem) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *Problem) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+func (x *Problem) GetValue() float64 {
+	if x != nil {
+		return x.Value
+	}
+	return 0
+}
+
+func (x *Problem) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Problem) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *Problem) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *Problem) GetMirror() string {
+	if x != nil {
+		return x.Mirror
+	}
+	return ""
+}
+
+func (x *Problem) GetOperationId() string {
+	if x != nil {
+		return x.OperationId
+	}
+	return ""
+}
+
+func (x *Problem) GetTransactionId() string {
+	if x != nil {
+		return x.TransactionId
+	}
+	return ""
+}
+
 type NodeInfo struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	NodeId                    uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -7027,13 +7219,14 @@ type NodeInfo struct {
 	DiskPinnedBytes           *uint64                `protobuf:"varint,65,opt,name=disk_pinned_bytes,json=diskPinnedBytes,proto3,oneof" json:"disk_pinned_bytes,omitempty"`
 	Warnings                  []string               `protobuf:"bytes,71,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	LeadsLast                 bool                   `protobuf:"varint,72,opt,name=leads_last,json=leadsLast,proto3" json:"leads_last,omitempty"`
+	ProblemKinds              []string               `protobuf:"bytes,90,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7045,7 +7238,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7058,7 +7251,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -7348,6 +7541,13 @@ func (x *NodeInfo) GetLeadsLast() bool {
 	return false
 }
 
+func (x *NodeInfo) GetProblemKinds() []string {
+	if x != nil {
+		return x.ProblemKinds
+	}
+	return nil
+}
+
 type PortExposure struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Problems      []string               `protobuf:"bytes,1,rep,name=problems,proto3" json:"problems,omitempty"`
@@ -7357,7 +7557,7 @@ type PortExposure struct {
 
 func (x *PortExposure) Reset() {
 	*x = PortExposure{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7369,7 +7569,7 @@ func (x *PortExposure) String() string {
 func (*PortExposure) ProtoMessage() {}
 
 func (x *PortExposure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7382,7 +7582,7 @@ func (x *PortExposure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PortExposure.ProtoReflect.Descriptor instead.
 func (*PortExposure) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *PortExposure) GetProblems() []string {
@@ -7405,7 +7605,7 @@ type EncryptionInfo struct {
 
 func (x *EncryptionInfo) Reset() {
 	*x = EncryptionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7417,7 +7617,7 @@ func (x *EncryptionInfo) String() string {
 func (*EncryptionInfo) ProtoMessage() {}
 
 func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7430,7 +7630,7 @@ func (x *EncryptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncryptionInfo.ProtoReflect.Descriptor instead.
 func (*EncryptionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *EncryptionInfo) GetIsComplete() bool {
@@ -7482,7 +7682,7 @@ type SetAsideDirectory struct {
 
 func (x *SetAsideDirectory) Reset() {
 	*x = SetAsideDirectory{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7494,7 +7694,7 @@ func (x *SetAsideDirectory) String() string {
 func (*SetAsideDirectory) ProtoMessage() {}
 
 func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7507,7 +7707,7 @@ func (x *SetAsideDirectory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAsideDirectory.ProtoReflect.Descriptor instead.
 func (*SetAsideDirectory) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *SetAsideDirectory) GetPath() string {
@@ -7561,7 +7761,7 @@ type DeleteSetAsideRequest struct {
 
 func (x *DeleteSetAsideRequest) Reset() {
 	*x = DeleteSetAsideRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7573,7 +7773,7 @@ func (x *DeleteSetAsideRequest) String() string {
 func (*DeleteSetAsideRequest) ProtoMessage() {}
 
 func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7586,7 +7786,7 @@ func (x *DeleteSetAsideRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *DeleteSetAsideRequest) GetNodeId() uint64 {
@@ -7605,7 +7805,7 @@ type DeleteSetAsideResponse struct {
 
 func (x *DeleteSetAsideResponse) Reset() {
 	*x = DeleteSetAsideResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7617,7 +7817,7 @@ func (x *DeleteSetAsideResponse) String() string {
 func (*DeleteSetAsideResponse) ProtoMessage() {}
 
 func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7630,7 +7830,7 @@ func (x *DeleteSetAsideResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSetAsideResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSetAsideResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *DeleteSetAsideResponse) GetDeleted() []*SetAsideDirectory {
@@ -7654,7 +7854,7 @@ type TransferProgress struct {
 
 func (x *TransferProgress) Reset() {
 	*x = TransferProgress{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7666,7 +7866,7 @@ func (x *TransferProgress) String() string {
 func (*TransferProgress) ProtoMessage() {}
 
 func (x *TransferProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7679,7 +7879,7 @@ func (x *TransferProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferProgress.ProtoReflect.Descriptor instead.
 func (*TransferProgress) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *TransferProgress) GetDoneBytes() uint64 {
@@ -7737,7 +7937,7 @@ type TransferInfo struct {
 
 func (x *TransferInfo) Reset() {
 	*x = TransferInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7749,7 +7949,7 @@ func (x *TransferInfo) String() string {
 func (*TransferInfo) ProtoMessage() {}
 
 func (x *TransferInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7762,7 +7962,7 @@ func (x *TransferInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferInfo.ProtoReflect.Descriptor instead.
 func (*TransferInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *TransferInfo) GetKind() TransferKind {
@@ -7814,7 +8014,7 @@ type NodeTransfers struct {
 
 func (x *NodeTransfers) Reset() {
 	*x = NodeTransfers{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7826,7 +8026,7 @@ func (x *NodeTransfers) String() string {
 func (*NodeTransfers) ProtoMessage() {}
 
 func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7839,7 +8039,7 @@ func (x *NodeTransfers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeTransfers.ProtoReflect.Descriptor instead.
 func (*NodeTransfers) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *NodeTransfers) GetLimitBytesPerS() uint64 {
@@ -7893,7 +8093,7 @@ type SetTransferLimitRequest struct {
 
 func (x *SetTransferLimitRequest) Reset() {
 	*x = SetTransferLimitRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7905,7 +8105,7 @@ func (x *SetTransferLimitRequest) String() string {
 func (*SetTransferLimitRequest) ProtoMessage() {}
 
 func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7918,7 +8118,7 @@ func (x *SetTransferLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitRequest.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *SetTransferLimitRequest) GetBytesPerS() uint64 {
@@ -7936,7 +8136,7 @@ type SetTransferLimitResponse struct {
 
 func (x *SetTransferLimitResponse) Reset() {
 	*x = SetTransferLimitResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7948,7 +8148,7 @@ func (x *SetTransferLimitResponse) String() string {
 func (*SetTransferLimitResponse) ProtoMessage() {}
 
 func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7961,7 +8161,7 @@ func (x *SetTransferLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTransferLimitResponse.ProtoReflect.Descriptor instead.
 func (*SetTransferLimitResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 type OwnRemoteStoreRequest struct {
@@ -7972,7 +8172,7 @@ type OwnRemoteStoreRequest struct {
 
 func (x *OwnRemoteStoreRequest) Reset() {
 	*x = OwnRemoteStoreRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7984,7 +8184,7 @@ func (x *OwnRemoteStoreRequest) String() string {
 func (*OwnRemoteStoreRequest) ProtoMessage() {}
 
 func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7997,7 +8197,7 @@ func (x *OwnRemoteStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreRequest.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 type OwnRemoteStoreResponse struct {
@@ -8009,7 +8209,7 @@ type OwnRemoteStoreResponse struct {
 
 func (x *OwnRemoteStoreResponse) Reset() {
 	*x = OwnRemoteStoreResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8021,7 +8221,7 @@ func (x *OwnRemoteStoreResponse) String() string {
 func (*OwnRemoteStoreResponse) ProtoMessage() {}
 
 func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8034,7 +8234,7 @@ func (x *OwnRemoteStoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnRemoteStoreResponse.ProtoReflect.Descriptor instead.
 func (*OwnRemoteStoreResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *OwnRemoteStoreResponse) GetChanged() bool {
@@ -8060,7 +8260,7 @@ type WorkerInfo struct {
 
 func (x *WorkerInfo) Reset() {
 	*x = WorkerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8072,7 +8272,7 @@ func (x *WorkerInfo) String() string {
 func (*WorkerInfo) ProtoMessage() {}
 
 func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8085,7 +8285,7 @@ func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
 func (*WorkerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *WorkerInfo) GetWorker() uint32 {
@@ -8155,7 +8355,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8167,7 +8367,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8180,7 +8380,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -8218,7 +8418,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8230,7 +8430,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8243,7 +8443,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -8305,13 +8505,14 @@ type GetClusterResponse struct {
 	FragileTopics          []string               `protobuf:"bytes,21,rep,name=fragile_topics,json=fragileTopics,proto3" json:"fragile_topics,omitempty"`
 	TransferBytesPerS      *uint64                `protobuf:"varint,50,opt,name=transfer_bytes_per_s,json=transferBytesPerS,proto3,oneof" json:"transfer_bytes_per_s,omitempty"`
 	CatchUps               *TransferProgress      `protobuf:"bytes,51,opt,name=catch_ups,json=catchUps,proto3,oneof" json:"catch_ups,omitempty"`
+	Problems               []*Problem             `protobuf:"bytes,60,rep,name=problems,proto3" json:"problems,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8323,7 +8524,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8336,7 +8537,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -8444,6 +8645,13 @@ func (x *GetClusterResponse) GetCatchUps() *TransferProgress {
 	return nil
 }
 
+func (x *GetClusterResponse) GetProblems() []*Problem {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
 type AddNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -8454,7 +8662,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8466,7 +8674,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8479,7 +8687,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -8505,7 +8713,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8517,7 +8725,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8530,7 +8738,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -8550,7 +8758,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8562,7 +8770,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8575,7 +8783,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -8601,7 +8809,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8613,7 +8821,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8626,7 +8834,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -8646,7 +8854,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8658,7 +8866,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8671,7 +8879,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -8697,7 +8905,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8709,7 +8917,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8722,7 +8930,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -8744,7 +8952,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8756,7 +8964,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8769,7 +8977,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -8809,7 +9017,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8821,7 +9029,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8834,7 +9042,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -8855,7 +9063,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8867,7 +9075,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8880,7 +9088,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -8913,7 +9121,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8925,7 +9133,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8938,7 +9146,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -8959,7 +9167,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8971,7 +9179,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8984,7 +9192,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -9017,7 +9225,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9029,7 +9237,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9042,7 +9250,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -9078,7 +9286,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9090,7 +9298,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9103,7 +9311,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -9243,7 +9451,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9255,7 +9463,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9268,7 +9476,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -9301,7 +9509,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9313,7 +9521,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9326,7 +9534,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -9345,7 +9553,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9357,7 +9565,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9370,7 +9578,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -9389,7 +9597,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9401,7 +9609,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9414,7 +9622,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -9436,7 +9644,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9448,7 +9656,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9461,7 +9669,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -9502,7 +9710,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9514,7 +9722,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9527,7 +9735,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -9558,7 +9766,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9570,7 +9778,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9583,7 +9791,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -9640,7 +9848,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9652,7 +9860,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9665,7 +9873,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -9711,7 +9919,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9723,7 +9931,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9736,7 +9944,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -9802,7 +10010,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9814,7 +10022,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9827,7 +10035,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -9884,7 +10092,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9896,7 +10104,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9909,7 +10117,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -9959,7 +10167,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9971,7 +10179,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9984,7 +10192,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -10091,7 +10299,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10103,7 +10311,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10116,7 +10324,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -10177,7 +10385,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10189,7 +10397,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10202,7 +10410,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -10322,7 +10530,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10334,7 +10542,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10347,7 +10555,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -10391,7 +10599,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10403,7 +10611,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10416,7 +10624,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -10465,7 +10673,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10477,7 +10685,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[128]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10490,7 +10698,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{128}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -10527,7 +10735,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10539,7 +10747,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[129]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10552,7 +10760,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{129}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -10600,7 +10808,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10612,7 +10820,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[130]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10625,7 +10833,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{130}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -10654,7 +10862,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10666,7 +10874,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[131]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10679,7 +10887,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{131}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -10722,7 +10930,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10734,7 +10942,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[132]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10747,7 +10955,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{132}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -10799,7 +11007,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10811,7 +11019,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[133]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10824,7 +11032,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{133}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -10928,7 +11136,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10940,7 +11148,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[134]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10953,7 +11161,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{134}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -10981,7 +11189,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10993,7 +11201,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[135]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11006,7 +11214,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{135}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -11053,7 +11261,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11065,7 +11273,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[136]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11078,7 +11286,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{136}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -11198,7 +11406,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11210,7 +11418,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[137]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11223,7 +11431,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{137}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -11264,7 +11472,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11276,7 +11484,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[138]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11289,7 +11497,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{138}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -11329,7 +11537,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11341,7 +11549,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[139]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11354,7 +11562,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{139}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -11493,13 +11701,17 @@ type SubscriptionStatistics struct {
 	ReceivedPerS            *float64               `protobuf:"fixed64,46,opt,name=received_per_s,json=receivedPerS,proto3,oneof" json:"received_per_s,omitempty"`
 	AcknowledgedPerS        *float64               `protobuf:"fixed64,47,opt,name=acknowledged_per_s,json=acknowledgedPerS,proto3,oneof" json:"acknowledged_per_s,omitempty"`
 	KnownAs                 *string                `protobuf:"bytes,48,opt,name=known_as,json=knownAs,proto3,oneof" json:"known_as,omitempty"`
+	ProblemKinds            []string               `protobuf:"bytes,50,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`
+	RetentionDroppedAtMs    int64                  `protobuf:"varint,51,opt,name=retention_dropped_at_ms,json=retentionDroppedAtMs,proto3" json:"retention_dropped_at_ms,omitempty"`
+	OldestDeadLetterMs      int64                  `protobuf:"varint,52,opt,name=oldest_dead_letter_ms,json=oldestDeadLetterMs,proto3" json:"oldest_dead_letter_ms,omitempty"`
+	HasNoOffsets            bool                   `protobuf:"varint,53,opt,name=has_no_offsets,json=hasNoOffsets,proto3" json:"has_no_offsets,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11511,7 +11723,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[140]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11524,7 +11736,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{140}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -11730,6 +11942,34 @@ func (x *SubscriptionStatistics) GetKnownAs() string {
 	return ""
 }
 
+func (x *SubscriptionStatistics) GetProblemKinds() []string {
+	if x != nil {
+		return x.ProblemKinds
+	}
+	return nil
+}
+
+func (x *SubscriptionStatistics) GetRetentionDroppedAtMs() int64 {
+	if x != nil {
+		return x.RetentionDroppedAtMs
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetOldestDeadLetterMs() int64 {
+	if x != nil {
+		return x.OldestDeadLetterMs
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetHasNoOffsets() bool {
+	if x != nil {
+		return x.HasNoOffsets
+	}
+	return false
+}
+
 type StatisticsTotals struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	Topics                    uint32                 `protobuf:"varint,1,opt,name=topics,proto3" json:"topics,omitempty"`
@@ -11750,7 +11990,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11762,7 +12002,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[141]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11775,7 +12015,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{141}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -11871,13 +12111,15 @@ type GetStatisticsResponse struct {
 	Totals           *StatisticsTotals         `protobuf:"bytes,5,opt,name=totals,proto3" json:"totals,omitempty"`
 	SampleAgeMs      int64                     `protobuf:"varint,6,opt,name=sample_age_ms,json=sampleAgeMs,proto3" json:"sample_age_ms,omitempty"`
 	NowMs            int64                     `protobuf:"varint,7,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
+	Problems         []*Problem                `protobuf:"bytes,8,rep,name=problems,proto3" json:"problems,omitempty"`
+	OmittedProblems  uint32                    `protobuf:"varint,9,opt,name=omitted_problems,json=omittedProblems,proto3" json:"omitted_problems,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11889,7 +12131,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[142]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11902,7 +12144,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{142}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -11954,6 +12196,20 @@ func (x *GetStatisticsResponse) GetNowMs() int64 {
 	return 0
 }
 
+func (x *GetStatisticsResponse) GetProblems() []*Problem {
+	if x != nil {
+		return x.Problems
+	}
+	return nil
+}
+
+func (x *GetStatisticsResponse) GetOmittedProblems() uint32 {
+	if x != nil {
+		return x.OmittedProblems
+	}
+	return 0
+}
+
 type GetStatisticsHistoryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeMs       int64                  `protobuf:"varint,1,opt,name=range_ms,json=rangeMs,proto3" json:"range_ms,omitempty"`
@@ -11967,7 +12223,7 @@ type GetStatisticsHistoryRequest struct {
 
 func (x *GetStatisticsHistoryRequest) Reset() {
 	*x = GetStatisticsHistoryRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11979,7 +12235,7 @@ func (x *GetStatisticsHistoryRequest) String() string {
 func (*GetStatisticsHistoryRequest) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[143]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11992,7 +12248,7 @@ func (x *GetStatisticsHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{143}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
 }
 
 func (x *GetStatisticsHistoryRequest) GetRangeMs() int64 {
@@ -12043,7 +12299,7 @@ type GetStatisticsHistoryResponse struct {
 
 func (x *GetStatisticsHistoryResponse) Reset() {
 	*x = GetStatisticsHistoryResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12055,7 +12311,7 @@ func (x *GetStatisticsHistoryResponse) String() string {
 func (*GetStatisticsHistoryResponse) ProtoMessage() {}
 
 func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[144]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12068,7 +12324,7 @@ func (x *GetStatisticsHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{144}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
 }
 
 func (x *GetStatisticsHistoryResponse) GetStartMs() int64 {
@@ -12116,7 +12372,7 @@ type StatisticsSeries struct {
 
 func (x *StatisticsSeries) Reset() {
 	*x = StatisticsSeries{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -12128,7 +12384,7 @@ func (x *StatisticsSeries) String() string {
 func (*StatisticsSeries) ProtoMessage() {}
 
 func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[145]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[146]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -12141,7 +12397,7 @@ func (x *StatisticsSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsSeries.ProtoReflect.Descriptor instead.
 func (*StatisticsSeries) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{145}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{146}
 }
 
 func (x *StatisticsSeries) GetName() string {
@@ -12426,7 +12682,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12\x18\n" +
 	"\arefresh\x18\x05 \x01(\bR\arefresh\x12!\n" +
 	"\faccept_stale\x18\x06 \x01(\bR\vacceptStaleB\x12\n" +
-	"\x10_subscription_id\"\xb2\x06\n" +
+	"\x10_subscription_id\"\xd6\x06\n" +
 	"\x15SubscriptionPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
 	"\tack_floor\x18\x02 \x01(\x04R\backFloor\x12'\n" +
@@ -12448,7 +12704,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13ttl_dropped_records\x18\r \x01(\x04R\x11ttlDroppedRecords\x12A\n" +
 	"\x1dattempt_limit_dropped_records\x18\x0e \x01(\x04R\x1aattemptLimitDroppedRecords\x12X\n" +
 	"\x14blocking_transaction\x18\x0f \x01(\v2 .quorumq.v1.PartitionTransactionH\x01R\x13blockingTransaction\x88\x01\x01\x129\n" +
-	"\aaccount\x18\x10 \x01(\v2\x1a.quorumq.v1.MessageAccountH\x02R\aaccount\x88\x01\x01B\b\n" +
+	"\aaccount\x18\x10 \x01(\v2\x1a.quorumq.v1.MessageAccountH\x02R\aaccount\x88\x01\x01\x12\"\n" +
+	"\rhas_no_offset\x18\x11 \x01(\bR\vhasNoOffsetB\b\n" +
 	"\x06_errorB\x17\n" +
 	"\x15_blocking_transactionB\n" +
 	"\n" +
@@ -12470,7 +12727,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05order\x18\x05 \x01(\x0e2\x15.quorumq.v1.ListOrderR\x05order\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xdd\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x83\x03\n" +
 	"\x11ConsumerGroupInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x14\n" +
@@ -12485,7 +12742,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vlag_records\x18\t \x01(\x04H\x01R\n" +
 	"lagRecords\x88\x01\x01\x12\x12\n" +
 	"\x04type\x18\n" +
-	" \x01(\tR\x04typeB\x0f\n" +
+	" \x01(\tR\x04type\x12$\n" +
+	"\x0ehas_no_offsets\x18\x14 \x01(\bR\fhasNoOffsetsB\x0f\n" +
 	"\r_member_countB\x0e\n" +
 	"\f_lag_records\"\xd6\x01\n" +
 	"\x13ConsumerGroupMember\x12\x1b\n" +
@@ -12847,7 +13105,20 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xca\x0f\n" +
+	"\x11GetClusterRequest\"\xd3\x02\n" +
+	"\aProblem\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x127\n" +
+	"\bseverity\x18\x02 \x01(\x0e2\x1b.quorumq.v1.ProblemSeverityR\bseverity\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\tR\asummary\x12\x16\n" +
+	"\x06advice\x18\x04 \x01(\tR\x06advice\x12\x14\n" +
+	"\x05value\x18\x05 \x01(\x01R\x05value\x12\x17\n" +
+	"\anode_id\x18\x06 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05topic\x18\a \x01(\tR\x05topic\x12\"\n" +
+	"\fsubscription\x18\b \x01(\tR\fsubscription\x12\x16\n" +
+	"\x06mirror\x18\t \x01(\tR\x06mirror\x12!\n" +
+	"\foperation_id\x18\n" +
+	" \x01(\tR\voperationId\x12%\n" +
+	"\x0etransaction_id\x18\v \x01(\tR\rtransactionId\"\xef\x0f\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -12894,7 +13165,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11disk_pinned_bytes\x18A \x01(\x04H\x04R\x0fdiskPinnedBytes\x88\x01\x01\x12\x1a\n" +
 	"\bwarnings\x18G \x03(\tR\bwarnings\x12\x1d\n" +
 	"\n" +
-	"leads_last\x18H \x01(\bR\tleadsLast\x1aD\n" +
+	"leads_last\x18H \x01(\bR\tleadsLast\x12#\n" +
+	"\rproblem_kinds\x18Z \x03(\tR\fproblemKinds\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
@@ -12986,7 +13258,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x15leaderless_partitions\x18\x04 \x01(\rR\x14leaderlessPartitions\x12-\n" +
 	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\x124\n" +
 	"\x13internal_partitions\x18\x06 \x01(\rH\x00R\x12internalPartitions\x88\x01\x01B\x16\n" +
-	"\x14_internal_partitions\"\x8e\x06\n" +
+	"\x14_internal_partitions\"\xbf\x06\n" +
 	"\x12GetClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x127\n" +
@@ -13005,7 +13277,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13fragile_topic_count\x18\x14 \x01(\rR\x11fragileTopicCount\x12%\n" +
 	"\x0efragile_topics\x18\x15 \x03(\tR\rfragileTopics\x124\n" +
 	"\x14transfer_bytes_per_s\x182 \x01(\x04H\x01R\x11transferBytesPerS\x88\x01\x01\x12>\n" +
-	"\tcatch_ups\x183 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\bcatchUps\x88\x01\x01B\r\n" +
+	"\tcatch_ups\x183 \x01(\v2\x1c.quorumq.v1.TransferProgressH\x02R\bcatchUps\x88\x01\x01\x12/\n" +
+	"\bproblems\x18< \x03(\v2\x13.quorumq.v1.ProblemR\bproblemsB\r\n" +
 	"\v_controllerB\x17\n" +
 	"\x15_transfer_bytes_per_sB\f\n" +
 	"\n" +
@@ -13310,8 +13583,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\fremote_bytes\x18\x0e \x01(\x04R\vremoteBytes\x12)\n" +
 	"\x0eappended_per_s\x18\x0f \x01(\x01H\x01R\fappendedPerS\x88\x01\x01B\x17\n" +
 	"\x15_blocking_transactionB\x11\n" +
-	"\x0f_appended_per_s\"\xc1\n" +
-	"\n" +
+	"\x0f_appended_per_s\"\xf6\v\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -13345,7 +13617,11 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x17dead_letter_wait_reason\x18- \x01(\tH\x00R\x14deadLetterWaitReason\x88\x01\x01\x12)\n" +
 	"\x0ereceived_per_s\x18. \x01(\x01H\x01R\freceivedPerS\x88\x01\x01\x121\n" +
 	"\x12acknowledged_per_s\x18/ \x01(\x01H\x02R\x10acknowledgedPerS\x88\x01\x01\x12\x1e\n" +
-	"\bknown_as\x180 \x01(\tH\x03R\aknownAs\x88\x01\x01B\x1a\n" +
+	"\bknown_as\x180 \x01(\tH\x03R\aknownAs\x88\x01\x01\x12#\n" +
+	"\rproblem_kinds\x182 \x03(\tR\fproblemKinds\x125\n" +
+	"\x17retention_dropped_at_ms\x183 \x01(\x03R\x14retentionDroppedAtMs\x121\n" +
+	"\x15oldest_dead_letter_ms\x184 \x01(\x03R\x12oldestDeadLetterMs\x12$\n" +
+	"\x0ehas_no_offsets\x185 \x01(\bR\fhasNoOffsetsB\x1a\n" +
 	"\x18_dead_letter_wait_reasonB\x11\n" +
 	"\x0f_received_per_sB\x15\n" +
 	"\x13_acknowledged_per_sB\v\n" +
@@ -13365,7 +13641,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13dead_letter_records\x18\n" +
 	" \x01(\x04R\x11deadLetterRecords\x123\n" +
 	"\x15unreported_partitions\x18\v \x01(\rR\x14unreportedPartitions\x12!\n" +
-	"\fremote_bytes\x18\f \x01(\x04R\vremoteBytes\"\x83\x03\n" +
+	"\fremote_bytes\x18\f \x01(\x04R\vremoteBytes\"\xdf\x03\n" +
 	"\x15GetStatisticsResponse\x120\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x1a.quorumq.v1.NodeStatisticsR\x05nodes\x12H\n" +
 	"\x11unreachable_nodes\x18\x02 \x03(\v2\x1b.quorumq.v1.UnreachableNodeR\x10unreachableNodes\x123\n" +
@@ -13373,7 +13649,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rsubscriptions\x18\x04 \x03(\v2\".quorumq.v1.SubscriptionStatisticsR\rsubscriptions\x124\n" +
 	"\x06totals\x18\x05 \x01(\v2\x1c.quorumq.v1.StatisticsTotalsR\x06totals\x12\"\n" +
 	"\rsample_age_ms\x18\x06 \x01(\x03R\vsampleAgeMs\x12\x15\n" +
-	"\x06now_ms\x18\a \x01(\x03R\x05nowMs\"\xa2\x01\n" +
+	"\x06now_ms\x18\a \x01(\x03R\x05nowMs\x12/\n" +
+	"\bproblems\x18\b \x03(\v2\x13.quorumq.v1.ProblemR\bproblems\x12)\n" +
+	"\x10omitted_problems\x18\t \x01(\rR\x0fomittedProblems\"\xa2\x01\n" +
 	"\x1bGetStatisticsHistoryRequest\x12\x19\n" +
 	"\brange_ms\x18\x01 \x01(\x03R\arangeMs\x12\x15\n" +
 	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x17\n" +
@@ -13418,7 +13696,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fNODE_STATE_DEAD\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x16\n" +
 	"\x12NODE_STATE_DRAINED\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_JOINING\x10\x05*c\n" +
+	"\x12NODE_STATE_JOINING\x10\x05*\x8d\x01\n" +
+	"\x0fProblemSeverity\x12 \n" +
+	"\x1cPROBLEM_SEVERITY_UNSPECIFIED\x10\x00\x12\x1b\n" +
+	"\x17PROBLEM_SEVERITY_NOTICE\x10\x01\x12\x1c\n" +
+	"\x18PROBLEM_SEVERITY_WARNING\x10\x02\x12\x1d\n" +
+	"\x19PROBLEM_SEVERITY_CRITICAL\x10\x03*c\n" +
 	"\fTransferKind\x12\x1d\n" +
 	"\x19TRANSFER_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16TRANSFER_KIND_CATCH_UP\x10\x01\x12\x18\n" +
@@ -13559,8 +13842,8 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 	return file_quorumq_v1_admin_proto_rawDescData
 }
 
-var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 151)
+var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 14)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 152)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(Placement)(0),                        // 1: quorumq.v1.Placement
@@ -13568,451 +13851,456 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(SubscriptionKind)(0),                 // 3: quorumq.v1.SubscriptionKind
 	(RecordState)(0),                      // 4: quorumq.v1.RecordState
 	(NodeState)(0),                        // 5: quorumq.v1.NodeState
-	(TransferKind)(0),                     // 6: quorumq.v1.TransferKind
-	(OperationKind)(0),                    // 7: quorumq.v1.OperationKind
-	(OperationState)(0),                   // 8: quorumq.v1.OperationState
-	(RecordPresence)(0),                   // 9: quorumq.v1.RecordPresence
-	(OriginKind)(0),                       // 10: quorumq.v1.OriginKind
-	(TraceState)(0),                       // 11: quorumq.v1.TraceState
-	(WaitReason)(0),                       // 12: quorumq.v1.WaitReason
-	(*TopicConfig)(nil),                   // 13: quorumq.v1.TopicConfig
-	(*TopicInfo)(nil),                     // 14: quorumq.v1.TopicInfo
-	(*CreateTopicRequest)(nil),            // 15: quorumq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),           // 16: quorumq.v1.CreateTopicResponse
-	(*AlterTopicRequest)(nil),             // 17: quorumq.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),            // 18: quorumq.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),            // 19: quorumq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),           // 20: quorumq.v1.DeleteTopicResponse
-	(*DescribeTopicRequest)(nil),          // 21: quorumq.v1.DescribeTopicRequest
-	(*ReplicaInfo)(nil),                   // 22: quorumq.v1.ReplicaInfo
-	(*PartitionDescription)(nil),          // 23: quorumq.v1.PartitionDescription
-	(*PartitionTransaction)(nil),          // 24: quorumq.v1.PartitionTransaction
-	(*DescribeTopicResponse)(nil),         // 25: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),             // 26: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),            // 27: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),            // 28: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),              // 29: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),     // 30: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),    // 31: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),      // 32: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),     // 33: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),     // 34: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),    // 35: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),   // 36: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),         // 37: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil),  // 38: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),      // 39: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),     // 40: quorumq.v1.ListSubscriptionsResponse
-	(*ConsumerGroupInfo)(nil),             // 41: quorumq.v1.ConsumerGroupInfo
-	(*ConsumerGroupMember)(nil),           // 42: quorumq.v1.ConsumerGroupMember
-	(*ConsumerGroupAssignment)(nil),       // 43: quorumq.v1.ConsumerGroupAssignment
-	(*ConsumerGroupTopic)(nil),            // 44: quorumq.v1.ConsumerGroupTopic
-	(*ListConsumerGroupsRequest)(nil),     // 45: quorumq.v1.ListConsumerGroupsRequest
-	(*ListConsumerGroupsResponse)(nil),    // 46: quorumq.v1.ListConsumerGroupsResponse
-	(*DeleteConsumerGroupRequest)(nil),    // 47: quorumq.v1.DeleteConsumerGroupRequest
-	(*DeleteConsumerGroupResponse)(nil),   // 48: quorumq.v1.DeleteConsumerGroupResponse
-	(*DescribeConsumerGroupRequest)(nil),  // 49: quorumq.v1.DescribeConsumerGroupRequest
-	(*DescribeConsumerGroupResponse)(nil), // 50: quorumq.v1.DescribeConsumerGroupResponse
-	(*GetMetadataRequest)(nil),            // 51: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                  // 52: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),             // 53: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                 // 54: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),           // 55: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                   // 56: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),            // 57: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                  // 58: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),           // 59: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),              // 60: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),             // 61: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),               // 62: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),          // 63: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),         // 64: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),          // 65: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                  // 66: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),         // 67: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),             // 68: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                     // 69: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),            // 70: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),                // 71: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),          // 72: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),         // 73: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),           // 74: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                   // 75: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),          // 76: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),            // 77: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),           // 78: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                 // 79: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                   // 80: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                  // 81: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                  // 82: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                 // 83: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),          // 84: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                 // 85: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),         // 86: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),                // 87: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),          // 88: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                  // 89: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),         // 90: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),                // 91: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),              // 92: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),               // 93: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),             // 94: quorumq.v1.GetClusterRequest
-	(*NodeInfo)(nil),                      // 95: quorumq.v1.NodeInfo
-	(*PortExposure)(nil),                  // 96: quorumq.v1.PortExposure
-	(*EncryptionInfo)(nil),                // 97: quorumq.v1.EncryptionInfo
-	(*SetAsideDirectory)(nil),             // 98: quorumq.v1.SetAsideDirectory
-	(*DeleteSetAsideRequest)(nil),         // 99: quorumq.v1.DeleteSetAsideRequest
-	(*DeleteSetAsideResponse)(nil),        // 100: quorumq.v1.DeleteSetAsideResponse
-	(*TransferProgress)(nil),              // 101: quorumq.v1.TransferProgress
-	(*TransferInfo)(nil),                  // 102: quorumq.v1.TransferInfo
-	(*NodeTransfers)(nil),                 // 103: quorumq.v1.NodeTransfers
-	(*SetTransferLimitRequest)(nil),       // 104: quorumq.v1.SetTransferLimitRequest
-	(*SetTransferLimitResponse)(nil),      // 105: quorumq.v1.SetTransferLimitResponse
-	(*OwnRemoteStoreRequest)(nil),         // 106: quorumq.v1.OwnRemoteStoreRequest
-	(*OwnRemoteStoreResponse)(nil),        // 107: quorumq.v1.OwnRemoteStoreResponse
-	(*WorkerInfo)(nil),                    // 108: quorumq.v1.WorkerInfo
-	(*FeatureInfo)(nil),                   // 109: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 110: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 111: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 112: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 113: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 114: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 115: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 116: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 117: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 118: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 119: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 120: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 121: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 122: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 123: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 124: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 125: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 126: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 127: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 128: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 129: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 130: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 131: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 132: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 133: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 134: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 135: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 136: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 137: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 138: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 139: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 140: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 141: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 142: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 143: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 144: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 145: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 146: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 147: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 148: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 149: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 150: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 151: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 152: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 153: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 154: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 155: quorumq.v1.GetStatisticsResponse
-	(*GetStatisticsHistoryRequest)(nil),   // 156: quorumq.v1.GetStatisticsHistoryRequest
-	(*GetStatisticsHistoryResponse)(nil),  // 157: quorumq.v1.GetStatisticsHistoryResponse
-	(*StatisticsSeries)(nil),              // 158: quorumq.v1.StatisticsSeries
-	nil,                                   // 159: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 160: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 161: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 162: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 163: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 164: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 165: quorumq.v1.Leader
-	(*Error)(nil),                         // 166: quorumq.v1.Error
-	(ListOrder)(0),                        // 167: quorumq.v1.ListOrder
-	(*QueueConfig)(nil),                   // 168: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 169: quorumq.v1.StartPosition
-	(*MessageAccount)(nil),                // 170: quorumq.v1.MessageAccount
-	(*PartitionGrowth)(nil),               // 171: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 172: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 173: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 174: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 175: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 176: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 177: quorumq.v1.Feature
-	(Codec)(0),                            // 178: quorumq.v1.Codec
-	(*Limit)(nil),                         // 179: quorumq.v1.Limit
-	(RemovalCause)(0),                     // 180: quorumq.v1.RemovalCause
-	(*ListConnectionsRequest)(nil),        // 181: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 182: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 183: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 184: quorumq.v1.CloseConnectionRequest
-	(*ListEventsRequest)(nil),             // 185: quorumq.v1.ListEventsRequest
-	(*ListConnectionsResponse)(nil),       // 186: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 187: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 188: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 189: quorumq.v1.CloseConnectionResponse
-	(*ListEventsResponse)(nil),            // 190: quorumq.v1.ListEventsResponse
+	(ProblemSeverity)(0),                  // 6: quorumq.v1.ProblemSeverity
+	(TransferKind)(0),                     // 7: quorumq.v1.TransferKind
+	(OperationKind)(0),                    // 8: quorumq.v1.OperationKind
+	(OperationState)(0),                   // 9: quorumq.v1.OperationState
+	(RecordPresence)(0),                   // 10: quorumq.v1.RecordPresence
+	(OriginKind)(0),                       // 11: quorumq.v1.OriginKind
+	(TraceState)(0),                       // 12: quorumq.v1.TraceState
+	(WaitReason)(0),                       // 13: quorumq.v1.WaitReason
+	(*TopicConfig)(nil),                   // 14: quorumq.v1.TopicConfig
+	(*TopicInfo)(nil),                     // 15: quorumq.v1.TopicInfo
+	(*CreateTopicRequest)(nil),            // 16: quorumq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),           // 17: quorumq.v1.CreateTopicResponse
+	(*AlterTopicRequest)(nil),             // 18: quorumq.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),            // 19: quorumq.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),            // 20: quorumq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),           // 21: quorumq.v1.DeleteTopicResponse
+	(*DescribeTopicRequest)(nil),          // 22: quorumq.v1.DescribeTopicRequest
+	(*ReplicaInfo)(nil),                   // 23: quorumq.v1.ReplicaInfo
+	(*PartitionDescription)(nil),          // 24: quorumq.v1.PartitionDescription
+	(*PartitionTransaction)(nil),          // 25: quorumq.v1.PartitionTransaction
+	(*DescribeTopicResponse)(nil),         // 26: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 27: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 28: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 29: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 30: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 31: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 32: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 33: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 34: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 35: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 36: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 37: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 38: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 39: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 40: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 41: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 42: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 43: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 44: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 45: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 46: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 47: quorumq.v1.ListConsumerGroupsResponse
+	(*DeleteConsumerGroupRequest)(nil),    // 48: quorumq.v1.DeleteConsumerGroupRequest
+	(*DeleteConsumerGroupResponse)(nil),   // 49: quorumq.v1.DeleteConsumerGroupResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 50: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 51: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 52: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 53: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 54: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 55: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 56: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 57: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 58: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 59: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 60: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 61: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 62: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 63: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 64: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 65: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 66: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 67: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 68: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 69: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 70: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 71: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 72: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 73: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 74: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 75: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 76: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 77: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 78: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 79: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 80: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 81: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 82: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 83: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 84: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 85: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 86: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 87: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 88: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 89: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 90: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 91: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 92: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 93: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 94: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 95: quorumq.v1.GetClusterRequest
+	(*Problem)(nil),                       // 96: quorumq.v1.Problem
+	(*NodeInfo)(nil),                      // 97: quorumq.v1.NodeInfo
+	(*PortExposure)(nil),                  // 98: quorumq.v1.PortExposure
+	(*EncryptionInfo)(nil),                // 99: quorumq.v1.EncryptionInfo
+	(*SetAsideDirectory)(nil),             // 100: quorumq.v1.SetAsideDirectory
+	(*DeleteSetAsideRequest)(nil),         // 101: quorumq.v1.DeleteSetAsideRequest
+	(*DeleteSetAsideResponse)(nil),        // 102: quorumq.v1.DeleteSetAsideResponse
+	(*TransferProgress)(nil),              // 103: quorumq.v1.TransferProgress
+	(*TransferInfo)(nil),                  // 104: quorumq.v1.TransferInfo
+	(*NodeTransfers)(nil),                 // 105: quorumq.v1.NodeTransfers
+	(*SetTransferLimitRequest)(nil),       // 106: quorumq.v1.SetTransferLimitRequest
+	(*SetTransferLimitResponse)(nil),      // 107: quorumq.v1.SetTransferLimitResponse
+	(*OwnRemoteStoreRequest)(nil),         // 108: quorumq.v1.OwnRemoteStoreRequest
+	(*OwnRemoteStoreResponse)(nil),        // 109: quorumq.v1.OwnRemoteStoreResponse
+	(*WorkerInfo)(nil),                    // 110: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 111: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 112: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 113: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 114: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 115: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 116: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 117: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 118: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 119: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 120: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 121: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 122: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 123: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 124: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 125: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 126: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 127: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 128: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 129: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 130: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 131: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 132: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 133: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 134: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 135: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 136: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 137: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 138: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 139: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 140: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 141: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 142: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 143: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 144: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 145: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 146: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 147: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 148: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 149: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 150: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 151: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 152: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 153: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 154: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 155: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 156: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 157: quorumq.v1.GetStatisticsResponse
+	(*GetStatisticsHistoryRequest)(nil),   // 158: quorumq.v1.GetStatisticsHistoryRequest
+	(*GetStatisticsHistoryResponse)(nil),  // 159: quorumq.v1.GetStatisticsHistoryResponse
+	(*StatisticsSeries)(nil),              // 160: quorumq.v1.StatisticsSeries
+	nil,                                   // 161: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 162: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 163: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 164: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 165: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 166: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 167: quorumq.v1.Leader
+	(*Error)(nil),                         // 168: quorumq.v1.Error
+	(ListOrder)(0),                        // 169: quorumq.v1.ListOrder
+	(*QueueConfig)(nil),                   // 170: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 171: quorumq.v1.StartPosition
+	(*MessageAccount)(nil),                // 172: quorumq.v1.MessageAccount
+	(*PartitionGrowth)(nil),               // 173: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 174: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 175: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 176: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 177: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 178: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 179: quorumq.v1.Feature
+	(Codec)(0),                            // 180: quorumq.v1.Codec
+	(*Limit)(nil),                         // 181: quorumq.v1.Limit
+	(RemovalCause)(0),                     // 182: quorumq.v1.RemovalCause
+	(*ListConnectionsRequest)(nil),        // 183: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 184: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 185: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 186: quorumq.v1.CloseConnectionRequest
+	(*ListEventsRequest)(nil),             // 187: quorumq.v1.ListEventsRequest
+	(*ListConnectionsResponse)(nil),       // 188: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 189: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 190: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 191: quorumq.v1.CloseConnectionResponse
+	(*ListEventsResponse)(nil),            // 192: quorumq.v1.ListEventsResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
 	1,   // 1: quorumq.v1.TopicConfig.placement:type_name -> quorumq.v1.Placement
-	13,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
-	13,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	14,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	13,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	164, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	14,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	14,  // 2: quorumq.v1.TopicInfo.config:type_name -> quorumq.v1.TopicConfig
+	14,  // 3: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	15,  // 4: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	14,  // 5: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
+	166, // 6: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	15,  // 7: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	2,   // 8: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	165, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
-	22,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	166, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
-	24,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
-	14,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
-	23,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
+	167, // 9: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	23,  // 10: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
+	168, // 11: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	25,  // 12: quorumq.v1.PartitionDescription.open_transactions:type_name -> quorumq.v1.PartitionTransaction
+	15,  // 13: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
+	24,  // 14: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	1,   // 15: quorumq.v1.ListTopicsRequest.placement:type_name -> quorumq.v1.Placement
-	167, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
-	14,  // 17: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
+	169, // 16: quorumq.v1.ListTopicsRequest.order:type_name -> quorumq.v1.ListOrder
+	15,  // 17: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	3,   // 18: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	168, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	168, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
-	28,  // 21: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	28,  // 22: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	169, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	29,  // 24: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	28,  // 25: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	164, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	29,  // 27: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	166, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	24,  // 29: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	170, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
-	29,  // 31: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	37,  // 32: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	170, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
-	167, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
-	29,  // 35: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	43,  // 36: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
-	37,  // 37: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	166, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
-	41,  // 39: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
-	41,  // 40: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
-	42,  // 41: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
-	44,  // 42: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	165, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	53,  // 44: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	166, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	171, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	52,  // 47: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	54,  // 48: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	165, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	169, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	56,  // 51: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	172, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	166, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	58,  // 54: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	173, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	62,  // 56: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	62,  // 57: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	66,  // 58: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	174, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	69,  // 60: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	71,  // 61: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	75,  // 62: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	169, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	169, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	79,  // 65: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	175, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	170, // 19: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	170, // 20: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	29,  // 21: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	29,  // 22: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	171, // 23: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	30,  // 24: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	29,  // 25: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	166, // 26: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	30,  // 27: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	168, // 28: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	25,  // 29: quorumq.v1.SubscriptionPartition.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	172, // 30: quorumq.v1.SubscriptionPartition.account:type_name -> quorumq.v1.MessageAccount
+	30,  // 31: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	38,  // 32: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	172, // 33: quorumq.v1.DescribeSubscriptionResponse.account:type_name -> quorumq.v1.MessageAccount
+	169, // 34: quorumq.v1.ListSubscriptionsRequest.order:type_name -> quorumq.v1.ListOrder
+	30,  // 35: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	44,  // 36: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	38,  // 37: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	168, // 38: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	42,  // 39: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	42,  // 40: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	43,  // 41: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	45,  // 42: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	167, // 43: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	54,  // 44: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	168, // 45: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	173, // 46: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	53,  // 47: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	55,  // 48: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	167, // 49: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	171, // 50: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	57,  // 51: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	174, // 52: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	168, // 53: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	59,  // 54: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	175, // 55: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	63,  // 56: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	63,  // 57: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	67,  // 58: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	176, // 59: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	70,  // 60: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	72,  // 61: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	76,  // 62: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	171, // 63: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	171, // 64: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	80,  // 65: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	177, // 66: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	4,   // 67: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	169, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	171, // 68: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	4,   // 69: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	173, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	85,  // 71: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	87,  // 72: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	176, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	89,  // 74: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	92,  // 75: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	62,  // 76: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	124, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	5,   // 78: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	159, // 79: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	108, // 80: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
-	98,  // 81: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
-	97,  // 82: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
-	103, // 83: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
-	96,  // 84: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
-	98,  // 85: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
-	6,   // 86: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
-	101, // 87: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
-	101, // 88: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
-	101, // 89: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
-	102, // 90: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
-	101, // 91: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
-	101, // 92: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
-	5,   // 93: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
-	177, // 94: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	165, // 95: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	95,  // 96: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	110, // 97: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	109, // 98: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	178, // 99: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	179, // 100: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	101, // 101: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
-	124, // 102: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	124, // 103: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	124, // 104: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	124, // 105: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	165, // 106: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	165, // 107: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	7,   // 108: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	8,   // 109: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	166, // 110: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	124, // 111: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	124, // 112: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	124, // 113: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	166, // 114: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	62,  // 115: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	133, // 116: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	131, // 117: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	135, // 118: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	138, // 119: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	138, // 120: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	131, // 121: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	9,   // 122: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	173, // 123: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	139, // 124: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	140, // 125: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	141, // 126: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	142, // 127: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
-	10,  // 128: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	3,   // 129: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	146, // 130: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	12,  // 131: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	62,  // 132: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	11,  // 133: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	142, // 134: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	180, // 135: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
-	144, // 136: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	143, // 137: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	145, // 138: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	160, // 139: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	161, // 140: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	148, // 141: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	148, // 142: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	148, // 143: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	150, // 144: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	162, // 145: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	163, // 146: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	24,  // 147: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
-	3,   // 148: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	149, // 149: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	151, // 150: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	152, // 151: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	153, // 152: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	154, // 153: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	158, // 154: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
-	15,  // 155: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	17,  // 156: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	19,  // 157: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	21,  // 158: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	26,  // 159: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	30,  // 160: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	32,  // 161: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	34,  // 162: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	36,  // 163: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	39,  // 164: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	45,  // 165: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	49,  // 166: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	47,  // 167: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
-	51,  // 168: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	57,  // 169: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	60,  // 170: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	63,  // 171: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	65,  // 172: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	68,  // 173: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	72,  // 174: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	74,  // 175: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	77,  // 176: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	80,  // 177: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	82,  // 178: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	84,  // 179: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	88,  // 180: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	91,  // 181: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	132, // 182: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	136, // 183: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	147, // 184: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	156, // 185: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
-	181, // 186: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	182, // 187: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	183, // 188: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	184, // 189: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	94,  // 190: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	112, // 191: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	114, // 192: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	116, // 193: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	118, // 194: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	120, // 195: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	122, // 196: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	99,  // 197: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
-	104, // 198: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
-	106, // 199: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
-	125, // 200: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	127, // 201: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	129, // 202: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	185, // 203: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
-	16,  // 204: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	18,  // 205: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	20,  // 206: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	25,  // 207: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	27,  // 208: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	31,  // 209: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	33,  // 210: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	35,  // 211: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	38,  // 212: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	40,  // 213: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	46,  // 214: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	50,  // 215: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	48,  // 216: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
-	55,  // 217: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	59,  // 218: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	61,  // 219: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	64,  // 220: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	67,  // 221: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	70,  // 222: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	73,  // 223: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	76,  // 224: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	78,  // 225: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	81,  // 226: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	83,  // 227: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	86,  // 228: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	90,  // 229: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	93,  // 230: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	134, // 231: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	137, // 232: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	155, // 233: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	157, // 234: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
-	186, // 235: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	187, // 236: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	188, // 237: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	189, // 238: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	111, // 239: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	113, // 240: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	115, // 241: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	117, // 242: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	119, // 243: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	121, // 244: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	123, // 245: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	100, // 246: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
-	105, // 247: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
-	107, // 248: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
-	126, // 249: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	128, // 250: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	130, // 251: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	190, // 252: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
-	204, // [204:253] is the sub-list for method output_type
-	155, // [155:204] is the sub-list for method input_type
-	155, // [155:155] is the sub-list for extension type_name
-	155, // [155:155] is the sub-list for extension extendee
-	0,   // [0:155] is the sub-list for field type_name
+	175, // 70: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	86,  // 71: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	88,  // 72: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	178, // 73: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	90,  // 74: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	93,  // 75: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	63,  // 76: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	126, // 77: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	6,   // 78: quorumq.v1.Problem.severity:type_name -> quorumq.v1.ProblemSeverity
+	5,   // 79: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	161, // 80: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	110, // 81: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	100, // 82: quorumq.v1.NodeInfo.set_aside:type_name -> quorumq.v1.SetAsideDirectory
+	99,  // 83: quorumq.v1.NodeInfo.encryption:type_name -> quorumq.v1.EncryptionInfo
+	105, // 84: quorumq.v1.NodeInfo.transfers:type_name -> quorumq.v1.NodeTransfers
+	98,  // 85: quorumq.v1.NodeInfo.exposure:type_name -> quorumq.v1.PortExposure
+	100, // 86: quorumq.v1.DeleteSetAsideResponse.deleted:type_name -> quorumq.v1.SetAsideDirectory
+	7,   // 87: quorumq.v1.TransferInfo.kind:type_name -> quorumq.v1.TransferKind
+	103, // 88: quorumq.v1.TransferInfo.progress:type_name -> quorumq.v1.TransferProgress
+	103, // 89: quorumq.v1.NodeTransfers.catch_ups:type_name -> quorumq.v1.TransferProgress
+	103, // 90: quorumq.v1.NodeTransfers.uploads:type_name -> quorumq.v1.TransferProgress
+	104, // 91: quorumq.v1.NodeTransfers.running:type_name -> quorumq.v1.TransferInfo
+	103, // 92: quorumq.v1.NodeTransfers.pending_moves:type_name -> quorumq.v1.TransferProgress
+	103, // 93: quorumq.v1.NodeTransfers.awaiting_space:type_name -> quorumq.v1.TransferProgress
+	5,   // 94: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	179, // 95: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	167, // 96: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	97,  // 97: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	112, // 98: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	111, // 99: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	180, // 100: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	181, // 101: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	103, // 102: quorumq.v1.GetClusterResponse.catch_ups:type_name -> quorumq.v1.TransferProgress
+	96,  // 103: quorumq.v1.GetClusterResponse.problems:type_name -> quorumq.v1.Problem
+	126, // 104: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	126, // 105: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	126, // 106: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	126, // 107: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	167, // 108: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	167, // 109: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	8,   // 110: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	9,   // 111: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	168, // 112: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	126, // 113: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	126, // 114: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	126, // 115: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	168, // 116: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	63,  // 117: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	135, // 118: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	133, // 119: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	137, // 120: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	140, // 121: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	140, // 122: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	133, // 123: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	10,  // 124: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	175, // 125: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	141, // 126: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	142, // 127: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	143, // 128: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	144, // 129: quorumq.v1.RecordTrace.waits:type_name -> quorumq.v1.TraceWait
+	11,  // 130: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	3,   // 131: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	148, // 132: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	13,  // 133: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	63,  // 134: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	12,  // 135: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	144, // 136: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	182, // 137: quorumq.v1.DeliveryTrace.removal_cause:type_name -> quorumq.v1.RemovalCause
+	146, // 138: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	145, // 139: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	147, // 140: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	162, // 141: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	163, // 142: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	150, // 143: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	150, // 144: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	150, // 145: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	152, // 146: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	164, // 147: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	165, // 148: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	25,  // 149: quorumq.v1.TopicStatistics.blocking_transaction:type_name -> quorumq.v1.PartitionTransaction
+	3,   // 150: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	151, // 151: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	153, // 152: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	154, // 153: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	155, // 154: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	156, // 155: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	96,  // 156: quorumq.v1.GetStatisticsResponse.problems:type_name -> quorumq.v1.Problem
+	160, // 157: quorumq.v1.GetStatisticsHistoryResponse.series:type_name -> quorumq.v1.StatisticsSeries
+	16,  // 158: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	18,  // 159: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	20,  // 160: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	22,  // 161: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	27,  // 162: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	31,  // 163: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	33,  // 164: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	35,  // 165: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	37,  // 166: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	40,  // 167: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	46,  // 168: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	50,  // 169: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	48,  // 170: quorumq.v1.AdminService.DeleteConsumerGroup:input_type -> quorumq.v1.DeleteConsumerGroupRequest
+	52,  // 171: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	58,  // 172: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	61,  // 173: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	64,  // 174: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	66,  // 175: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	69,  // 176: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	73,  // 177: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	75,  // 178: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	78,  // 179: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	81,  // 180: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	83,  // 181: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	85,  // 182: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	89,  // 183: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	92,  // 184: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	134, // 185: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	138, // 186: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	149, // 187: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	158, // 188: quorumq.v1.AdminService.GetStatisticsHistory:input_type -> quorumq.v1.GetStatisticsHistoryRequest
+	183, // 189: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	184, // 190: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	185, // 191: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	186, // 192: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	95,  // 193: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	114, // 194: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	116, // 195: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	118, // 196: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	120, // 197: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	122, // 198: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	124, // 199: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	101, // 200: quorumq.v1.AdminService.DeleteSetAside:input_type -> quorumq.v1.DeleteSetAsideRequest
+	106, // 201: quorumq.v1.AdminService.SetTransferLimit:input_type -> quorumq.v1.SetTransferLimitRequest
+	108, // 202: quorumq.v1.AdminService.OwnRemoteStore:input_type -> quorumq.v1.OwnRemoteStoreRequest
+	127, // 203: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	129, // 204: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	131, // 205: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	187, // 206: quorumq.v1.AdminService.ListEvents:input_type -> quorumq.v1.ListEventsRequest
+	17,  // 207: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	19,  // 208: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	21,  // 209: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	26,  // 210: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	28,  // 211: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	32,  // 212: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	34,  // 213: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	36,  // 214: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	39,  // 215: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	41,  // 216: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	47,  // 217: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	51,  // 218: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	49,  // 219: quorumq.v1.AdminService.DeleteConsumerGroup:output_type -> quorumq.v1.DeleteConsumerGroupResponse
+	56,  // 220: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	60,  // 221: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	62,  // 222: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	65,  // 223: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	68,  // 224: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	71,  // 225: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	74,  // 226: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	77,  // 227: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	79,  // 228: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	82,  // 229: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	84,  // 230: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	87,  // 231: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	91,  // 232: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	94,  // 233: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	136, // 234: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	139, // 235: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	157, // 236: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	159, // 237: quorumq.v1.AdminService.GetStatisticsHistory:output_type -> quorumq.v1.GetStatisticsHistoryResponse
+	188, // 238: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	189, // 239: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	190, // 240: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	191, // 241: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	113, // 242: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	115, // 243: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	117, // 244: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	119, // 245: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	121, // 246: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	123, // 247: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	125, // 248: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	102, // 249: quorumq.v1.AdminService.DeleteSetAside:output_type -> quorumq.v1.DeleteSetAsideResponse
+	107, // 250: quorumq.v1.AdminService.SetTransferLimit:output_type -> quorumq.v1.SetTransferLimitResponse
+	109, // 251: quorumq.v1.AdminService.OwnRemoteStore:output_type -> quorumq.v1.OwnRemoteStoreResponse
+	128, // 252: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	130, // 253: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	132, // 254: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	192, // 255: quorumq.v1.AdminService.ListEvents:output_type -> quorumq.v1.ListEventsResponse
+	207, // [207:256] is the sub-list for method output_type
+	158, // [158:207] is the sub-list for method input_type
+	158, // [158:158] is the sub-list for extension type_name
+	158, // [158:158] is the sub-list for extension extendee
+	0,   // [0:158] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -14068,37 +14356,37 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[78].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[90].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[97].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[98].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[111].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[99].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[123].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[119].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[124].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[127].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[129].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[131].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[126].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[128].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[130].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[132].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[133].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[136].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[139].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[134].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[137].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[140].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[141].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
-			NumEnums:      13,
-			NumMessages:   151,
+			NumEnums:      14,
+			NumMessages:   152,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -328,6 +328,8 @@ type Mirror struct {
 	Parts          []*MirrorPart          `protobuf:"bytes,12,rep,name=parts,proto3" json:"parts,omitempty"`
 	Promotion      *MirrorPromotion       `protobuf:"bytes,13,opt,name=promotion,proto3" json:"promotion,omitempty"`
 	SetAsideTopics uint64                 `protobuf:"varint,14,opt,name=set_aside_topics,json=setAsideTopics,proto3" json:"set_aside_topics,omitempty"`
+	IsLagUnknown   bool                   `protobuf:"varint,15,opt,name=is_lag_unknown,json=isLagUnknown,proto3" json:"is_lag_unknown,omitempty"`
+	Verdict        *Problem               `protobuf:"bytes,16,opt,name=verdict,proto3" json:"verdict,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -458,6 +460,20 @@ func (x *Mirror) GetSetAsideTopics() uint64 {
 		return x.SetAsideTopics
 	}
 	return 0
+}
+
+func (x *Mirror) GetIsLagUnknown() bool {
+	if x != nil {
+		return x.IsLagUnknown
+	}
+	return false
+}
+
+func (x *Mirror) GetVerdict() *Problem {
+	if x != nil {
+		return x.Verdict
+	}
+	return nil
 }
 
 type MirrorNote struct {
@@ -1529,7 +1545,7 @@ var File_quorumq_v1_mirrors_proto protoreflect.FileDescriptor
 const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/mirrors.proto\x12\n" +
-	"quorumq.v1\x1a\x19quorumq/v1/policies.proto\"\xcc\x05\n" +
+	"quorumq.v1\x1a\x16quorumq/v1/admin.proto\x1a\x19quorumq/v1/policies.proto\"\xcc\x05\n" +
 	"\fMirrorConfig\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x1e\n" +
 	"\n" +
@@ -1559,7 +1575,7 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\rMirrorSecrets\x12\x1f\n" +
 	"\bpassword\x18\x01 \x01(\tB\x03\x80\x01\x01R\bpassword\x12\x19\n" +
 	"\x05token\x18\x02 \x01(\tB\x03\x80\x01\x01R\x05token\x12\x1c\n" +
-	"\akey_pem\x18\x03 \x01(\tB\x03\x80\x01\x01R\x06keyPem\"\xb1\x04\n" +
+	"\akey_pem\x18\x03 \x01(\tB\x03\x80\x01\x01R\x06keyPem\"\x86\x05\n" +
 	"\x06Mirror\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\x06config\x18\x02 \x01(\v2\x18.quorumq.v1.MirrorConfigR\x06config\x12-\n" +
@@ -1577,7 +1593,9 @@ const file_quorumq_v1_mirrors_proto_rawDesc = "" +
 	"\anotices\x18\v \x03(\v2\x16.quorumq.v1.MirrorNoteR\anotices\x12,\n" +
 	"\x05parts\x18\f \x03(\v2\x16.quorumq.v1.MirrorPartR\x05parts\x129\n" +
 	"\tpromotion\x18\r \x01(\v2\x1b.quorumq.v1.MirrorPromotionR\tpromotion\x12(\n" +
-	"\x10set_aside_topics\x18\x0e \x01(\x04R\x0esetAsideTopics\"@\n" +
+	"\x10set_aside_topics\x18\x0e \x01(\x04R\x0esetAsideTopics\x12$\n" +
+	"\x0eis_lag_unknown\x18\x0f \x01(\bR\fisLagUnknown\x12-\n" +
+	"\averdict\x18\x10 \x01(\v2\x13.quorumq.v1.ProblemR\averdict\"@\n" +
 	"\n" +
 	"MirrorNote\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x18\n" +
@@ -1721,7 +1739,8 @@ var file_quorumq_v1_mirrors_proto_goTypes = []any{
 	(*DeleteMirrorRequest)(nil),             // 20: quorumq.v1.DeleteMirrorRequest
 	(*DeleteMirrorResponse)(nil),            // 21: quorumq.v1.DeleteMirrorResponse
 	nil,                                     // 22: quorumq.v1.MirrorConfig.OptionsEntry
-	(*PolicyImpact)(nil),                    // 23: quorumq.v1.PolicyImpact
+	(*Problem)(nil),                         // 23: quorumq.v1.Problem
+	(*PolicyImpact)(nil),                    // 24: quorumq.v1.PolicyImpact
 }
 var file_quorumq_v1_mirrors_proto_depIdxs = []int32{
 	22, // 0: quorumq.v1.MirrorConfig.options:type_name -> quorumq.v1.MirrorConfig.OptionsEntry
@@ -1731,40 +1750,41 @@ var file_quorumq_v1_mirrors_proto_depIdxs = []int32{
 	4,  // 4: quorumq.v1.Mirror.notices:type_name -> quorumq.v1.MirrorNote
 	5,  // 5: quorumq.v1.Mirror.parts:type_name -> quorumq.v1.MirrorPart
 	6,  // 6: quorumq.v1.Mirror.promotion:type_name -> quorumq.v1.MirrorPromotion
-	5,  // 7: quorumq.v1.MirrorPromotion.parts:type_name -> quorumq.v1.MirrorPart
-	4,  // 8: quorumq.v1.MirrorPromotion.notes:type_name -> quorumq.v1.MirrorNote
-	1,  // 9: quorumq.v1.CreateMirrorRequest.config:type_name -> quorumq.v1.MirrorConfig
-	2,  // 10: quorumq.v1.CreateMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
-	3,  // 11: quorumq.v1.CreateMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	7,  // 12: quorumq.v1.CreateMirrorResponse.plan:type_name -> quorumq.v1.MirrorPlanItem
-	23, // 13: quorumq.v1.CreateMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 14: quorumq.v1.GetMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	23, // 15: quorumq.v1.GetMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 16: quorumq.v1.ListMirrorsResponse.mirrors:type_name -> quorumq.v1.Mirror
-	2,  // 17: quorumq.v1.AlterMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
-	3,  // 18: quorumq.v1.AlterMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	14, // 19: quorumq.v1.PreviewMirrorAlterationRequest.alteration:type_name -> quorumq.v1.AlterMirrorRequest
-	23, // 20: quorumq.v1.PreviewMirrorAlterationResponse.impact:type_name -> quorumq.v1.PolicyImpact
-	3,  // 21: quorumq.v1.PromoteMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
-	8,  // 22: quorumq.v1.MirrorService.CreateMirror:input_type -> quorumq.v1.CreateMirrorRequest
-	10, // 23: quorumq.v1.MirrorService.GetMirror:input_type -> quorumq.v1.GetMirrorRequest
-	12, // 24: quorumq.v1.MirrorService.ListMirrors:input_type -> quorumq.v1.ListMirrorsRequest
-	14, // 25: quorumq.v1.MirrorService.AlterMirror:input_type -> quorumq.v1.AlterMirrorRequest
-	16, // 26: quorumq.v1.MirrorService.PreviewMirrorAlteration:input_type -> quorumq.v1.PreviewMirrorAlterationRequest
-	18, // 27: quorumq.v1.MirrorService.PromoteMirror:input_type -> quorumq.v1.PromoteMirrorRequest
-	20, // 28: quorumq.v1.MirrorService.DeleteMirror:input_type -> quorumq.v1.DeleteMirrorRequest
-	9,  // 29: quorumq.v1.MirrorService.CreateMirror:output_type -> quorumq.v1.CreateMirrorResponse
-	11, // 30: quorumq.v1.MirrorService.GetMirror:output_type -> quorumq.v1.GetMirrorResponse
-	13, // 31: quorumq.v1.MirrorService.ListMirrors:output_type -> quorumq.v1.ListMirrorsResponse
-	15, // 32: quorumq.v1.MirrorService.AlterMirror:output_type -> quorumq.v1.AlterMirrorResponse
-	17, // 33: quorumq.v1.MirrorService.PreviewMirrorAlteration:output_type -> quorumq.v1.PreviewMirrorAlterationResponse
-	19, // 34: quorumq.v1.MirrorService.PromoteMirror:output_type -> quorumq.v1.PromoteMirrorResponse
-	21, // 35: quorumq.v1.MirrorService.DeleteMirror:output_type -> quorumq.v1.DeleteMirrorResponse
-	29, // [29:36] is the sub-list for method output_type
-	22, // [22:29] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	23, // 7: quorumq.v1.Mirror.verdict:type_name -> quorumq.v1.Problem
+	5,  // 8: quorumq.v1.MirrorPromotion.parts:type_name -> quorumq.v1.MirrorPart
+	4,  // 9: quorumq.v1.MirrorPromotion.notes:type_name -> quorumq.v1.MirrorNote
+	1,  // 10: quorumq.v1.CreateMirrorRequest.config:type_name -> quorumq.v1.MirrorConfig
+	2,  // 11: quorumq.v1.CreateMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
+	3,  // 12: quorumq.v1.CreateMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	7,  // 13: quorumq.v1.CreateMirrorResponse.plan:type_name -> quorumq.v1.MirrorPlanItem
+	24, // 14: quorumq.v1.CreateMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 15: quorumq.v1.GetMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	24, // 16: quorumq.v1.GetMirrorResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 17: quorumq.v1.ListMirrorsResponse.mirrors:type_name -> quorumq.v1.Mirror
+	2,  // 18: quorumq.v1.AlterMirrorRequest.secrets:type_name -> quorumq.v1.MirrorSecrets
+	3,  // 19: quorumq.v1.AlterMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	14, // 20: quorumq.v1.PreviewMirrorAlterationRequest.alteration:type_name -> quorumq.v1.AlterMirrorRequest
+	24, // 21: quorumq.v1.PreviewMirrorAlterationResponse.impact:type_name -> quorumq.v1.PolicyImpact
+	3,  // 22: quorumq.v1.PromoteMirrorResponse.mirror:type_name -> quorumq.v1.Mirror
+	8,  // 23: quorumq.v1.MirrorService.CreateMirror:input_type -> quorumq.v1.CreateMirrorRequest
+	10, // 24: quorumq.v1.MirrorService.GetMirror:input_type -> quorumq.v1.GetMirrorRequest
+	12, // 25: quorumq.v1.MirrorService.ListMirrors:input_type -> quorumq.v1.ListMirrorsRequest
+	14, // 26: quorumq.v1.MirrorService.AlterMirror:input_type -> quorumq.v1.AlterMirrorRequest
+	16, // 27: quorumq.v1.MirrorService.PreviewMirrorAlteration:input_type -> quorumq.v1.PreviewMirrorAlterationRequest
+	18, // 28: quorumq.v1.MirrorService.PromoteMirror:input_type -> quorumq.v1.PromoteMirrorRequest
+	20, // 29: quorumq.v1.MirrorService.DeleteMirror:input_type -> quorumq.v1.DeleteMirrorRequest
+	9,  // 30: quorumq.v1.MirrorService.CreateMirror:output_type -> quorumq.v1.CreateMirrorResponse
+	11, // 31: quorumq.v1.MirrorService.GetMirror:output_type -> quorumq.v1.GetMirrorResponse
+	13, // 32: quorumq.v1.MirrorService.ListMirrors:output_type -> quorumq.v1.ListMirrorsResponse
+	15, // 33: quorumq.v1.MirrorService.AlterMirror:output_type -> quorumq.v1.AlterMirrorResponse
+	17, // 34: quorumq.v1.MirrorService.PreviewMirrorAlteration:output_type -> quorumq.v1.PreviewMirrorAlterationResponse
+	19, // 35: quorumq.v1.MirrorService.PromoteMirror:output_type -> quorumq.v1.PromoteMirrorResponse
+	21, // 36: quorumq.v1.MirrorService.DeleteMirror:output_type -> quorumq.v1.DeleteMirrorResponse
+	30, // [30:37] is the sub-list for method output_type
+	23, // [23:30] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_mirrors_proto_init() }
@@ -1772,6 +1792,7 @@ func file_quorumq_v1_mirrors_proto_init() {
 	if File_quorumq_v1_mirrors_proto != nil {
 		return
 	}
+	file_quorumq_v1_admin_proto_init()
 	file_quorumq_v1_policies_proto_init()
 	file_quorumq_v1_mirrors_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_mirrors_proto_msgTypes[8].OneofWrappers = []any{}

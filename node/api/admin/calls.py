@@ -33,6 +33,7 @@ from node.api.access.rules import (
 )
 from node.api.access.trace_access import redact, trace_rule
 from node.api.admin.connections.calls import ConnectionApi
+from node.api.admin.problems.service import judged_cluster
 from node.api.admin.redrives import sources_of
 from node.api.admin.service import AdminService
 from node.api.auth.permissions import Action, Permission
@@ -214,7 +215,9 @@ class AdminApi:
         query = admission.query
         change = admission.change
         operations = service.operations
-        self.get_cluster = query("GetCluster", service.cluster.get_cluster, DESCRIBE_CLUSTER)
+        self.get_cluster = query(
+            "GetCluster", partial(judged_cluster, service.cluster), DESCRIBE_CLUSTER
+        )
         self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
         self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
         self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)

@@ -44,7 +44,8 @@ _TOPIC_SUMS = (
 # These figures of a subscription are merged by their maximum, and all others by their sum.
 _MAXIMA = (
     *("last_removed_at_ms", "oldest_unsettled_ms", "consumers"),
-    *("dead_letter_wait_reason", "known_as"),
+    *("dead_letter_wait_reason", "known_as", "retention_dropped_at_ms", "oldest_dead_letter_ms"),
+    "has_no_offsets",
 )
 
 _CountedShare = tuple[int, own.SubscriptionShare]  # with the number of partitions that it covers
@@ -62,6 +63,7 @@ class ClusterSample:
     topics: list[pb.TopicStatistics] = field(default_factory=list)
     subscriptions: list[pb.SubscriptionStatistics] = field(default_factory=list)
     totals: pb.StatisticsTotals = field(default_factory=pb.StatisticsTotals)
+    problems: list[pb.Problem] = field(default_factory=list)
     cost: int = 0
     omitted: int = 0
     has_rates: bool = False
@@ -237,6 +239,8 @@ def _subscription(
             known = getattr(merged, descriptor.name)
             total = max(known, value) if descriptor.name in _MAXIMA else known + value
             setattr(merged, descriptor.name, total)
+    led = [part.sums for partitions, part in parts if partitions]
+    merged.has_no_offsets = not merged.is_partial and all(sums.has_no_offsets for sums in led)
     if known_as := _known_as(catalog, topic, row):
         merged.known_as = known_as
     if row.kind is SubscriptionKind.STREAM:
@@ -249,6 +253,7 @@ def _subscription(
         merged.dead_letter_topic = full_name(settings.dead_letter_topic)
     if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):
         merged.delayed_records = merged.backlog_records  # They wait for their time to expire.
+        merged.oldest_unsettled_ms = max(0, merged.oldest_unsettled_ms - settings.delay_ms)
     return merged
 
 

@@ -106,7 +106,10 @@ class AdminConsumerGroups:
             else:
                 response.topics.add(topic=topic, partitions=answer.partitions)
         partitions = [one for topic in response.topics for one in topic.partitions]
-        if not any(one.HasField("error") for one in (*response.topics, *partitions)):
+        has_errors = any(one.HasField("error") for one in (*response.topics, *partitions))
+        has_no_offsets = bool(partitions) and all(one.has_no_offset for one in partitions)
+        response.group.has_no_offsets = has_no_offsets
+        if not (has_errors or has_no_offsets):
             response.group.lag_records = sum(map(_lag, partitions))
         return response
 
@@ -154,11 +157,14 @@ class AdminConsumerGroups:
             sampled = await self.statistics.subscriptions_named(keys, call)
         except RequestRefused:
             return  # The groups are worth listing without their lag.
-        lags = {(one.topic, one.name): _lag(one) for one in sampled if not one.is_partial}
+        complete = {(one.topic, one.name): one for one in sampled if not one.is_partial}
         for group in response.groups:
             subscriptions = [(topic, group.subscription) for topic in group.topics]
-            if all(names in lags for names in subscriptions):
-                group.lag_records = sum(lags[names] for names in subscriptions)
+            if all(names in complete for names in subscriptions):
+                figures = [complete[names] for names in subscriptions]
+                group.has_no_offsets = bool(figures) and all(one.has_no_offsets for one in figures)
+                if not group.has_no_offsets:
+                    group.lag_records = sum(map(_lag, figures))
 
 
 def _lag(figures: pb.SubscriptionPartition | pb.SubscriptionStatistics) -> int:

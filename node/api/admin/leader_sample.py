@@ -27,13 +27,14 @@ from node.delivery.subscriptions.readings import (
     SubscriptionReading,
     read_partition,
 )
-from node.partition.accounts.account import HARMLESS_CAUSES
+from node.partition.accounts.account import HARMLESS_CAUSES, Cause
 from node.partition.accounts.balance import Balance
 from node.store.metadata.objects.group_summary import monitored_subscriptions
 from node.store.metadata.partition_router import PartitionRouter
 from node.store.metadata.topics.model import GROUPS_TOPIC, Topic
 from node.store.replica.fetching import Fetcher
 from node.store.replica.local import LocalReplica
+from node.store.replica.shared_store import SharedStore
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -53,7 +54,9 @@ class LeaderSampler:
         self._fetch_deadline: Deadline | None = None  # It starts with the first remote fetch.
 
     async def take(self) -> own.LeaderSample:
-        return await self.take_of(await self._instances.select_topics())
+        topics = await self._instances.select_topics()
+        topics += await self._instances.select_backlogged_topics()
+        return await self.take_of(list({topic.number: topic for topic in topics}.values()))
 
     async def take_of(self, topics: Sequence[Topic]) -> own.LeaderSample:
         sample = own.LeaderSample()
@@ -71,6 +74,24 @@ class LeaderSampler:
                 reading = await self._instances.read_parked(topic, parked_deadline)
                 if host is not None and reading is not None:
                     await self._add(sample.topics.add(number=topic.number), topic, host, reading)
+        return sample
+
+    async def take_for_ranking(self, topics: Sequence[Topic]) -> own.LeaderSample:
+        """Works like `take_of`. A shared topic for which the time does not suffice, as after a
+        restart, gets only the size and the largest backlog that were logged when it was parked."""
+        sample = await self.take_of(topics)
+        read = {share.number for share in sample.topics if share.partitions}
+        async for topic in paced(topics):
+            host = self._router.instances.host(topic.group_ids[0]) if topic.is_shared else None
+            if topic.number in read or host is None or not isinstance(host.store, SharedStore):
+                continue
+            with suppress(CorruptRow):  # Requests report the damage.
+                _, stored_bytes = host.store.sizes.of(topic.number)
+                backlog = host.store.sizes.backlog_of(topic.number)
+                share = sample.topics.add(number=topic.number, partitions=[0])
+                share.sums.stored_bytes = stored_bytes
+                for row in monitored_subscriptions(self._router.catalog, topic):
+                    share.subscriptions.add(number=row.number).sums.backlog_records = backlog
         return sample
 
     async def _add_loaded(
@@ -107,7 +128,8 @@ class LeaderSampler:
         """Adds a partition to a topic's share. Every reading must list the same subscriptions."""
         if not share.partitions:
             for subscription in reading.subscriptions:
-                share.subscriptions.add(number=subscription.row.number)
+                # The first partition with an offset clears this flag.
+                share.subscriptions.add(number=subscription.row.number).sums.has_no_offsets = True
         share.partitions.append(reading.partition)
         share.settled_records += reading.settled_records
         sums = share.sums
@@ -138,11 +160,15 @@ def _add_subscription(
     sums.given_up_records += reading.given_up_records
     sums.retention_dropped_records += reading.progress.retention_dropped_records
     sums.expired_records += reading.progress.ttl_dropped_records
+    sums.dead_lettering_records += reading.progress.dead_lettering_records
+    sums.has_no_offsets &= reading.progress.has_no_offset
+    if reading.given_up_at_ms is not None:
+        waited_ms = now_ms - reading.given_up_at_ms
+        sums.oldest_dead_letter_ms = max(sums.oldest_dead_letter_ms, waited_ms)
     if reading.progress.oldest_offset is not None:
         sums.backlog_records += reading.progress.backlog_records
         sums.leased_records += reading.progress.leased_records
         sums.delayed_records += reading.progress.delayed_records
-        sums.dead_lettering_records += reading.progress.dead_lettering_records
         sums.failing_records += reading.failing_records
     if reading.oldest_at_ms is not None:
         sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, now_ms - reading.oldest_at_ms)
@@ -162,6 +188,8 @@ def _add_balance(sums: pb.SubscriptionStatistics, balance: Balance) -> None:
         elif cause not in HARMLESS_CAUSES:
             sums.removed_records += records
             sums.last_removed_at_ms = max(sums.last_removed_at_ms, at_ms)
+            if cause == Cause.RETENTION:
+                sums.retention_dropped_at_ms = max(sums.retention_dropped_at_ms, at_ms)
 
 
 async def _add_group_members(

@@ -22,7 +22,10 @@ from node.api.admin.cluster_sample import (
     merge_samples,
     totals_of,
 )
+from node.api.admin.history.store import HistoryStore
 from node.api.admin.leader_sample import LeaderSampler
+from node.api.admin.problems.model import worst_of_each_kind
+from node.api.admin.problems.samples import SampleJudge
 from node.api.admin.worker_totals import node_statistics
 from node.api.auth.permissions import ALL_SUBSCRIPTIONS, ALL_TOPICS
 from node.base.counters import Histogram, NodeCounters
@@ -32,7 +35,6 @@ from node.base.rpc.fan_out import ask_each
 from node.base.work.pace import paced
 from node.delivery.subscriptions.readings import InstanceReader
 from node.store.metadata.partition_router import PartitionRouter, full_name
-from node.store.metadata.survey import is_surveyed
 from node.store.metadata.topics.model import Topic
 from node.store.metadata.workers import by_node
 from node.store.replica.instance_sizes import Figure
@@ -97,6 +99,8 @@ class AdminStatistics:
         self._cached: TimedSample | None = None
         self._renewal: asyncio.Task[None] | None = None
         self.instances = InstanceReader(self.router)
+        self.history = HistoryStore(self.cluster)
+        self._judge = SampleJudge(self.cluster, self.router.catalog, self.history)
         self.cluster.calls.serve(_LARGEST, self._sample_largest_here)
         self.cluster.calls.serve(_COUNTERS, lambda _: self.own_counters())
         self.cluster.calls.serve(_SAMPLE, lambda _: self._sampler().take())
@@ -115,13 +119,12 @@ class AdminStatistics:
         answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
         cached = await self.sample(answered, deadline)
         sample = cached.sample
+        if names and sample.totals.unreported_partitions:
+            sample = await self._completed(sample, names, answered, call)
         topics = sample.topics
         subscriptions = sample.subscriptions
+        problems = sample.problems
         totals = sample.totals
-        if names and not is_surveyed(self.router.catalog):
-            more = await self._sample_omitted(names, sample, answered, call)
-            topics = topics + more.topics
-            subscriptions = subscriptions + more.subscriptions
         needs_filter = names or not (
             call.may_list(None) and call.may_list(ALL_TOPICS, ALL_SUBSCRIPTIONS)
         )
@@ -136,11 +139,20 @@ class AdminStatistics:
                     (not names or one.topic in names) and call.may_list(one.topic, one.name)
                 ),
             )
+            problems = await _kept(
+                problems,
+                lambda one: (
+                    (not names or one.topic in names) and call.may_list(one.topic, one.subscription)
+                ),
+            )
             totals = await totals_of(topics, subscriptions)
             if sample.omitted and not names:  # How many of them the caller may see is not known.
                 totals.unreported_partitions += 1
         count = request.max_items or ITEMS
+        worst = worst_of_each_kind(problems, count)
         response = pb.GetStatisticsResponse(
+            problems=worst,
+            omitted_problems=len(problems) - len(worst),
             topics=topics[:count],
             subscriptions=subscriptions[:count],
             totals=totals,
@@ -151,6 +163,18 @@ class AdminStatistics:
             self._add_nodes(response, answers)
         return response
 
+    async def _completed(
+        self, sample: ClusterSample, names: set[str], node_ids: Sequence[int], call: Call
+    ) -> ClusterSample:
+        """Returns a copy with new entries for the named topics that it lacks, and no totals."""
+        more = await self._sample_omitted(names, sample, node_ids, call)
+        more.problems = await self._judge.problems_in(more)
+        new = {one.name for one in more.topics}
+        more.topics[:0] = await _kept(sample.topics, lambda one: one.name not in new)
+        more.subscriptions[:0] = await _kept(sample.subscriptions, lambda one: one.topic not in new)
+        more.problems[:0] = await _kept(sample.problems, lambda one: one.topic not in new)
+        return more
+
     async def sample_for_ranking(
         self, order: queues_pb2.ListOrder, names: set[str], call: Call
     ) -> ClusterSample:
@@ -160,7 +184,7 @@ class AdminStatistics:
         node_ids = self._live_node_ids()
         by_rate = order == queues_pb2.LIST_ORDER_RATE
         sample = await self._recent_sample(node_ids, deadline, needs_rates=by_rate)
-        if is_surveyed(self.router.catalog):
+        if not sample.totals.unreported_partitions:
             return sample
         parts = [sample, await self._sample_omitted(names, sample, node_ids, call)]
         if not by_rate:
@@ -197,7 +221,8 @@ class AdminStatistics:
         numbers: list[int] = []
         for figure in figures:
             numbers += await self.instances.largest[figure].numbers(self.router.led())
-        return await self._sample_here(own.SampledTopics(numbers=dict.fromkeys(numbers)))
+        topics = filter(None, map(self.router.catalog.topic, dict.fromkeys(numbers)))
+        return await self._sampler().take_for_ranking(list(topics))
 
     def _live_node_ids(self) -> list[int]:
         node_ids = sorted(member.node_id for member in self.router.catalog.members())
@@ -206,8 +231,9 @@ class AdminStatistics:
     async def _sample_omitted(
         self, names: set[str], sample: ClusterSample, node_ids: Sequence[int], call: Call
     ) -> ClusterSample:
-        """Samples those of the named topics that the common sample lacks."""
-        omitted = sorted(filter(call.may_list, names - {one.name for one in sample.topics}))
+        """Samples those of the named topics that the common sample lacks, or has not read."""
+        known = {one.name for one in sample.topics if one.reported_partitions}
+        omitted = sorted(filter(call.may_list, names - known))
         find = self.router.catalog.topic_by_name
         found = [find(name) async for name in paced(omitted)]
         return await self._sample_of([topic for topic in found if topic is not None], node_ids)
@@ -266,7 +292,7 @@ class AdminStatistics:
         counters = self.counters
         changes = counters.partition_changes
         if changes != self._counted_changes:
-            async for local in paced(self.router.consumed()):
+            async for local in paced(self.router.led()):
                 local.store.count_deliveries()
             self._counted_changes = changes
         return pb.NodeStatistics(
@@ -334,6 +360,7 @@ class AdminStatistics:
             if previous is not None and 0 < taken_at - previous.taken_at <= _RATE_SPAN_S_MAX:
                 await add_rates(sample, previous.sample, taken_at - previous.taken_at)
                 sample.has_rates = previous.shape == shape and not previous.sample.has_unread
+            sample.problems = await self._judge.problems_in(sample)
             self._cached = TimedSample(sample, taken_at, shape)
         except Exception:  # A failed task would stop the node, which statistics must never do.
             logger.exception("sampling the partitions for GetStatistics failed")

@@ -6,13 +6,15 @@ from collections.abc import AsyncIterator
 
 from node.api.access.admission import AS_REFUSALS, Admission
 from node.api.access.rules import ADMIN_CLUSTER, EXPORT_ALL, EXPORT_CATALOG, IMPORT_ALL, AccessRule
+from node.api.admin.problems.mirrors import add_verdict
 from node.api.auth.permissions import Action
 from node.api.context import RequestContext
-from node.base.rpc.call import Send
+from node.base.rpc.call import Call, Send
 from node.messaging.mirrors.other_brokers.queue_leader import DrainedQueueLeader
 from node.messaging.mirrors.other_brokers.stream_leader import StreamCopyLeader
 from node.messaging.mirrors.service import MirrorService
 from node.v1.mirror_feed_pb2 import FollowRequest, FollowResponse
+from quorumq.v1 import mirrors_pb2 as pb
 
 # The status of a mirror names its topics.
 _STATUS = AccessRule(Action.DESCRIBE, None, amounts_to=(Action.DESCRIBE,))
@@ -28,8 +30,8 @@ class MirrorApi:
         change = admission.change
         feed = service.catalog_feed
         self.create_mirror = change("CreateMirror", service.create, IMPORT_ALL)
-        self.get_mirror = query("GetMirror", service.get, _STATUS)
-        self.list_mirrors = query("ListMirrors", service.list, _STATUS)
+        self.get_mirror = query("GetMirror", self._get, _STATUS)
+        self.list_mirrors = query("ListMirrors", self._list, _STATUS)
         self.alter_mirror = change("AlterMirror", service.alter, ADMIN_CLUSTER)
         self.preview_mirror_alteration = query(
             "PreviewMirrorAlteration", service.preview_alteration, ADMIN_CLUSTER
@@ -43,6 +45,17 @@ class MirrorApi:
         )
         self.drained_queues = DrainedQueueLeader(service.tools.context)
         self.copy_stream = StreamCopyLeader(service.tools.context).copy
+
+    async def _get(self, request: pb.GetMirrorRequest, call: Call) -> pb.GetMirrorResponse:
+        response = await self._service.get(request, call)
+        add_verdict(response.mirror)
+        return response
+
+    async def _list(self, request: pb.ListMirrorsRequest, call: Call) -> pb.ListMirrorsResponse:
+        response = await self._service.list(request, call)
+        for mirror in response.mirrors:
+            add_verdict(mirror)
+        return response
 
     async def follow(
         self,

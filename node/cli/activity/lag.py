@@ -33,7 +33,8 @@ def command(topic: str, subscription: str) -> None:
     """Show the backlog of SUBSCRIPTION by partition.
 
     Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
-    records and excludes leased ones. `oldest` is the age of the oldest unsettled record.
+    records and excludes leased ones. `oldest` is how long the oldest unsettled record has been due.
+    A Kafka group has no backlog in a partition until it has committed an offset there.
 
     `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
     attempt limit have removed from a queue, including those that became dead letters. Further
@@ -55,7 +56,9 @@ def command(topic: str, subscription: str) -> None:
         output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
     else:
         output.items([summed(one) for one in described], _TOPIC_COLUMNS)
-    show_accounts(output, {one.subscription.name: one.account for one in described})
+    # The account of a group without an offset counts every stored record as waiting.
+    begun = [one for one in described if not all(row.has_no_offset for row in one.partitions)]
+    show_accounts(output, {one.subscription.name: one.account for one in begun})
     # All subscriptions of a topic wait for the same transactions.
     show_blocking(output, described[0].partitions if described else ())
 
@@ -64,6 +67,8 @@ def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
     """Sums the partitions that answered. If none did, a figure is None, because 0 would mean that
     nothing waits."""
     known = [row for row in described.partitions if not row.HasField("error")]
+    has_no_offsets = all(row.has_no_offset for row in known)
+    unknown = ("backlog_records", "oldest_unsettled_ms") if has_no_offsets else ()
     return {
         "subscription": described.subscription.name,
         **{
@@ -76,4 +81,5 @@ def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
         else None,
         "partitions_unknown": len(described.partitions) - len(known),
         "account": as_dict(described.account) if described.HasField("account") else None,
+        **dict.fromkeys(unknown),
     }

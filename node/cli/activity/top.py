@@ -182,7 +182,7 @@ def _subscription(described: pb.DescribeSubscriptionResponse) -> Sample:
         - (row.backlog_records + row.leased_records + row.dead_lettering_records)
         - row.blocking_transaction.withheld_records
         for row in described.partitions
-        if not row.HasField("error")
+        if not (row.HasField("error") or row.has_no_offset)
     }
     sums = summed(described)
     return Sample(settled, {name: sums[name] for name in _SUMS})

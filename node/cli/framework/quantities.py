@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from datetime import datetime
 
-_DURATION_UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
+from node.base.units import shown_bytes as shown_bytes
+from node.base.units import shown_duration
+
 _SIZE_UNITS = (
     *(("TiB", 1 << 40), ("TB", 10**12), ("GiB", 1 << 30), ("GB", 10**9)),
     *(("MiB", 1 << 20), ("MB", 10**6), ("KiB", 1 << 10)),
@@ -44,18 +46,6 @@ def is_unlimited(field: str | None, text: object) -> bool:
     return text == UNLIMITED and field in _OPTIONAL_LIMITS
 
 
-def shown_duration(ms: int, *, is_exact: bool = False) -> str:
-    """Returns text such as `7d`. An exact duration can be passed to an option again."""
-    if not ms:
-        return "0"
-    for unit, factor in _DURATION_UNITS:
-        if is_exact and ms % factor == 0:
-            return f"{ms // factor}{unit}"
-        if not is_exact and abs(ms) >= factor:
-            return f"{ms / factor:.1f}".removesuffix(".0") + unit
-    raise AssertionError("every duration is a number of milliseconds")
-
-
 def shown_time(ms: int) -> str:
     """Returns the local time, or "-" for 0. A number that is no time, which producers may send,
     stays a number."""
@@ -66,15 +56,6 @@ def shown_time(ms: int) -> str:
     except (ValueError, OverflowError, OSError):
         return str(ms)
     return moment.isoformat(sep=" ", timespec="milliseconds")
-
-
-def shown_bytes(count: int) -> str:
-    size = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
 
 
 def _shown_size(count: int) -> str:

@@ -11,12 +11,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from node.base.impact_text import described_loss
+from node.base.units import shown_duration
 from node.cli.framework import failures
 from node.cli.framework.impacts import print_losses
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_name, shown_time
-from node.cli.framework.quantities import shown_duration
-from quorumq import Client, QuorumqError
-from quorumq.errors import FeatureNotEnabled
 from quorumq.v1 import mirrors_pb2 as pb
 from quorumq.v1.policies_pb2 import PolicyImpact
 
@@ -44,8 +42,6 @@ _PLAN_COLUMNS = (
 _DATA_KINDS = "topic", "queue", "stream"
 _SHARED_GROUP = "shared group "
 _COPYING_STATES = pb.MIRROR_STATE_RUNNING, pb.MIRROR_STATE_PAUSED, pb.MIRROR_STATE_DRAINING
-_LAG_MS_MAX = 60_000  # as in deploy/alerts.yml
-_TIMEOUT_MS = 5_000
 
 
 def show_list(mirrors: Sequence[pb.Mirror], output: Output) -> None:
@@ -129,6 +125,9 @@ def _summary(mirror: pb.Mirror) -> dict[str, Any]:
             "lag": mirror.lag_records,
             "behind": shown_duration(mirror.lag_ms),
         }
+        if mirror.is_lag_unknown:
+            row["lag"] = f"at least {mirror.lag_records:,}" if mirror.lag_records else "unknown"
+            row["behind"] = row["behind"] if mirror.lag_ms else "unknown"
     return row
 
 
@@ -172,35 +171,3 @@ def _print_parts(parts: Iterable[pb.MirrorPart], *, has_offsets: bool) -> None:
     if shared:
         print("A shared group holds many small queues and streams. Its lag counts changes, such as")
         print("a batch of records or of acknowledgements. The lag of other parts counts records.")
-
-
-async def mirror_warnings(client: Client) -> list[str]:
-    """Returns warnings for `quorumq cluster health`. They do not count as problems, because a
-    script that restarts nodes must not wait for a source."""
-    client.mirrors.timeout_ms = _TIMEOUT_MS
-    try:
-        mirrors = await client.mirrors.list_mirrors()
-    except FeatureNotEnabled:  # The node has an earlier release.
-        return []
-    except QuorumqError as error:
-        return [f"the state of mirrors is unknown: {error.message}"]
-    return [
-        f"mirror {mirror.name} {trouble}. See `quorumq mirror status {mirror.name}`"
-        for mirror in mirrors
-        if (trouble := _trouble(mirror))
-    ]
-
-
-def _trouble(mirror: pb.Mirror) -> str:
-    if mirror.state == pb.MIRROR_STATE_PAUSED:
-        return "is paused"
-    if mirror.state == pb.MIRROR_STATE_HANDED_OVER and _has_topics_left(mirror):
-        return "has handed over to another cluster, so its topics are read-only here"
-    if mirror.problems:
-        return f"has stopped: {shown_note(mirror.problems[0])}"
-    return f"is {shown_duration(mirror.lag_ms)} behind" if mirror.lag_ms > _LAG_MS_MAX else ""
-
-
-def _has_topics_left(mirror: pb.Mirror) -> bool:
-    """After a handover, a mirror has a notice with a subject as long as any of its topics exist."""
-    return any(notice.subject for notice in mirror.notices)

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 import sys
-from datetime import timedelta
 from typing import Any
 
 import click
 
+from node.api.admin.problems.cluster import is_down
+from node.api.admin.problems.model import CRITICAL, NOTICE, WARNING
 from node.base.config.values import ValueRefused, parse_endpoint
-from node.base.rpc.paging import PAGE_SIZE_MAX
-from node.base.rpc.readable_names import readable
+from node.base.units import shown_duration
 from node.cli.completion import complete_topic
 from node.cli.framework import failures, option
 from node.cli.framework.groups import CommandGroup
-from node.cli.framework.labels import subscription_label
 from node.cli.framework.output import Output, as_dict, enum_name, shown, shown_bytes, table
-from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import (
     change,
     confirm,
@@ -30,22 +27,18 @@ from node.cli.framework.session import (
     yes_option,
 )
 from node.cli.framework.target import ClusterTarget
-from node.cli.mirrors.display import mirror_warnings
-from node.cli.nodes import disk_space, recovery, shrinking, storage, transfers
+from node.cli.nodes import disk_space, findings, recovery, shrinking, storage, transfers
 from node.cli.nodes.operations import (
     operate,
     operation_row,
     show_operation,
     wait_option,
-    waiting_operations,
 )
-from node.store.metadata.topics.model import SHARED_TOPIC
 from quorumq import Client, QuorumqError
-from quorumq.errors import FeatureNotEnabled, from_message
+from quorumq.errors import from_message
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
 
-_QUEUE_WARNINGS_MAX = 10
 _NODE_COLUMNS = (
     "node",
     "state",
@@ -69,7 +62,6 @@ _OPERATION_COLUMNS = (
     ("of", "steps_total"),
     ("progress", "progress"),
 )
-_CLOCK_SKEW_MS_MAX = 500
 _OTHERS_TIMEOUT_MS = 3_000
 
 
@@ -180,26 +172,30 @@ def health(strict: bool, production: bool) -> int:
     replicas in sync.
 
     Warnings name risks that waiting does not resolve, such as topics with too few replicas to
-    survive the failure of a node, or a mirror that has stopped. They go to standard error.
+    survive the failure of a node, or a mirror that has stopped. Notices name what else the console
+    shows, such as a queue without consumers, and never change the exit code. Both go to standard
+    error.
     """
 
-    async def check(client: Client) -> tuple[pb.GetClusterResponse, list[str]]:
+    async def check(client: Client) -> tuple[pb.GetClusterResponse, list[pb.Problem], list[str]]:
         seen = await _seen(client, current_target())
         if not seen.HasField("controller"):
-            return seen, []
-        return seen, await resource_warnings(client, seen)
+            return seen, [], []
+        of_space = await disk_space.space_warnings(client, seen)
+        return seen, await findings.of_resources(client), of_space
 
-    cluster, of_resources = run(check)
+    cluster, of_resources, of_space = run(check)
     problems = problems_of(cluster)
     seen_by = cluster.controller.node_id or cluster.answering_node_id
-    warnings = warnings_of(cluster) + of_resources
+    warnings = warnings_of(cluster) + of_space + findings.lines(of_resources, WARNING)
+    notices = findings.lines(findings.of_cluster(cluster) + of_resources, NOTICE)
     if production:
         warnings += production_warnings(cluster)
     fails_on_warnings = (strict or production) and bool(warnings)
     output = current_output()
     if output.form != "table":
         verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
-        output.one({**verdict, "seen_by": seen_by})
+        output.one({**verdict, "notices": notices, "seen_by": seen_by})
     else:
         if problems:
             print(f"as node {seen_by} sees it:", *problems, sep="\n")
@@ -213,16 +209,15 @@ def health(strict: bool, production: bool) -> int:
         for warning in warnings:
             failures.warn(warning)
         disk_space.print_advice(cluster)
+        for notice in notices:
+            print(f"notice: {notice}", file=sys.stderr)
     return failures.OTHER if problems or fails_on_warnings else failures.OK
 
 
 async def resource_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the warnings that need further requests."""
     found = await disk_space.space_warnings(client, cluster)
-    found += await waiting_operations(client)
-    found += await mirror_warnings(client)
-    found += await dead_letter_warnings(client)
-    return found
+    return found + findings.lines(await findings.of_resources(client), WARNING)
 
 
 def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
@@ -239,47 +234,6 @@ def production_warnings(cluster: pb.GetClusterResponse) -> list[str]:
         elif not node.memory_used_bytes:
             warnings.append(f"{name} cannot measure its memory; memory_limit needs Linux and /proc")
     return warnings
-
-
-async def dead_letter_warnings(client: Client) -> list[str]:
-    """Names the queues whose dead letters cannot leave. The statistics list those first."""
-    try:
-        statistics = await client.admin.get_statistics(max_items=PAGE_SIZE_MAX)
-    except FeatureNotEnabled:  # The node has an earlier release.
-        return []
-    except QuorumqError as error:
-        return [f"the state of dead-letter topics is unknown: {error.message}"]
-    lacking = [one for one in statistics.subscriptions if one.lacks_dead_letter_target]
-    warnings = []
-    for one in lacking[:_QUEUE_WARNINGS_MAX]:
-        target = f"topic {one.dead_letter_topic}" if one.dead_letter_topic else "exchange"
-        source = subscription_label(one.topic, one.name, one.known_as)
-        warnings.append(_with_advice(f"the dead-letter {target} of {source} does not exist", one))
-    if more := len(lacking) - len(warnings):
-        warnings.append(f"at least {more:,} more queues lack their dead-letter target")
-    waiting = [
-        one
-        for one in statistics.subscriptions
-        if one.dead_letter_wait_reason and not one.lacks_dead_letter_target
-    ]
-    for one in waiting[:_QUEUE_WARNINGS_MAX]:
-        text = f"the dead letters of {subscription_label(one.topic, one.name, one.known_as)} wait"
-        warnings.append(_with_advice(f"{text}: {one.dead_letter_wait_reason}", one))
-    if more := len(waiting[_QUEUE_WARNINGS_MAX:]):
-        warnings.append(f"the dead letters of at least {more:,} more queues wait")
-    return warnings
-
-
-def _with_advice(warning: str, queue: pb.SubscriptionStatistics) -> str:
-    """Adds the commands for the queue's waiting dead letters, if it has some."""
-    warning = shown(readable(warning))
-    if not queue.dead_letter_wait_reason:
-        return warning
-    listing = shlex.join(["quorumq", "dlq", "list", queue.topic, "--kept-by", queue.name])
-    return (
-        f"{warning}. `{shown(listing)}` lists the letters, `dlq redrive` retries them, and"
-        " `dlq purge` discards them"
-    )
 
 
 @command.command("operations")
@@ -336,138 +290,12 @@ async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterRe
 
 def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns one line for each reason why the cluster is unhealthy."""
-    problems = []
-    if not cluster.HasField("controller"):
-        problems.append("the controller has no leader")
-    if cluster.clock_jump_ms and not cluster.clock_jump_may_be_downtime:
-        problems.append(_clock_jump(cluster))
-    for node in cluster.nodes:
-        occupant = _occupant_problem(node)
-        if node.state == pb.NODE_STATE_DEAD:
-            problems.append(f"node {node.node_id} is down: silent for {node.silent_ms // 1000} s")
-        elif node.connection_trouble and not occupant:
-            problems.append(
-                f"node {node.node_id} gets nothing: it cannot be reached at {node.peer_endpoint}"
-                f" ({node.connection_trouble}). Check its peer_advertise"
-            )
-        elif not node.connection_trouble:
-            problems += [_worker_problem(node, one) for one in node.workers if _is_down(one)]
-        if occupant:
-            problems.append(occupant)
-        if node.disk_full:
-            room = shown_bytes(node.disk_free_bytes)
-            problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
-            problems += [storage.describe_set_aside(cluster, node, one) for one in node.set_aside]
-        if node.memory_alarm:
-            problems.append(_memory_problem(node))
-        if node.salvaged_replicas:
-            problems.append(
-                f"node {node.node_id} has {node.salvaged_replicas:,} replicas that were salvaged"
-                " from a damaged or restored disk. If they have no leader, see"
-                " `quorumq cluster recover --all --dry-run`"
-            )
-        if node.state == pb.NODE_STATE_ACTIVE and abs(node.clock_skew_ms) > _CLOCK_SKEW_MS_MAX:
-            skew = shown_duration(node.clock_skew_ms)
-            problems.append(f"the clock of node {node.node_id} is {skew} off")
-    if cluster.counts.leaderless_partitions:
-        problems.append(f"{cluster.counts.leaderless_partitions} partitions have no leader")
-    if cluster.counts.under_replicated_partitions:
-        count = cluster.counts.under_replicated_partitions
-        missing = sorted({n for node in cluster.nodes for n in node.out_of_sync_node_ids})
-        where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
-        lack = "1 partition lacks" if count == 1 else f"{count} partitions lack"
-        problems.append(f"{lack} a replica that is in sync{where}")
-    return problems + storage.remote_store_problems(cluster)
-
-
-def _is_down(worker: pb.WorkerInfo) -> bool:
-    return worker.state == pb.NODE_STATE_DEAD or bool(worker.connection_trouble)
-
-
-def _memory_problem(node: pb.NodeInfo) -> str:
-    where, effect = ("at", "blocks") if node.memory_full else ("near", "slows")
-    return (
-        f"node {node.node_id} is {where} its memory_limit and {effect} publishers: workers use"
-        f" {shown_bytes(node.memory_used_bytes)} of {shown_bytes(node.memory_limit_bytes)}"
-    )
-
-
-def _worker_problem(node: pb.NodeInfo, worker: pb.WorkerInfo) -> str:
-    why = worker.connection_trouble
-    if worker.state == pb.NODE_STATE_DEAD:
-        why = f"silent for {worker.silent_ms // 1000} s"
-    return (
-        f"worker {worker.worker} of node {node.node_id} is down: {why}. The node restarts it, and"
-        " its log has the cause"
-    )
-
-
-def _clock_jump(cluster: pb.GetClusterResponse) -> str:
-    span = timedelta(seconds=round(abs(cluster.clock_jump_ms) / 1000))
-    if cluster.clock_jump_ms < 0:
-        return f"the clocks jumped back by {span}. The cluster follows unless they are corrected"
-    cause = ", or the cluster was down that long" if cluster.clock_jump_may_be_downtime else ""
-    return (
-        f"the clocks jumped forward by {span}{cause}. Correct them if they are wrong: after"
-        " clock_jump_grace_ms, retention and expiry delete data by the new time"
-    )
-
-
-def _occupant_problem(node: pb.NodeInfo) -> str:
-    """Describes the node that answers in place of a member. Returns "" if there is none."""
-    where = f"{node.peer_endpoint}, the address of node {node.node_id}"
-    if node.HasField("foreign_cluster_id"):
-        which = f" ({shown(node.foreign_cluster_id)})" if node.foreign_cluster_id else ""
-        return (
-            f"a node of another cluster{which} answers at {where}. Records sent there do not reach"
-            " this cluster: stop it, and start it with its own or an empty data directory"
-        )
-    if node.has_empty_successor:
-        return f"an empty node waits to rejoin at {where}. Its log says what it waits for"
-    return ""
+    return findings.lines(findings.of_cluster(cluster), CRITICAL)
 
 
 def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the risks of a cluster that may be working as configured, one line each."""
-    warnings = [_clock_jump(cluster)] if cluster.clock_jump_may_be_downtime else []
-    dead = sum(node.state == pb.NODE_STATE_DEAD for node in cluster.nodes)
-    if dead and not cluster.HasField("controller"):
-        warnings.append(
-            "start the missing nodes. If they are lost for good, see"
-            " `quorumq cluster recover --all --dry-run`"
-        )
-    if count := cluster.fragile_topic_count:
-        names = [
-            shlex.quote(name) + (" (all shared queues and streams)" if name == SHARED_TOPIC else "")
-            for name in cluster.fragile_topics
-        ]
-        if names and count > len(names):
-            names.append(f"and {count - len(names):,} more")
-        remedy = "Add a third node"
-        if len(shrinking.staying_nodes(cluster)) > 2:
-            remedy = "Run `quorumq topic alter TOPIC --replication-factor 3`"
-        subject = "topic has" if count == 1 else "topics have"
-        listed = f": {', '.join(names)}" if names else ""
-        warnings.append(
-            f"{count:,} {subject} fewer than 3 replicas and"
-            f" cannot survive the failure of a node{listed}. {remedy}"
-        )
-    for node in cluster.nodes:
-        warnings += [f"node {node.node_id}: {shown(text)}" for text in node.warnings]
-        warnings += [
-            storage.describe_set_aside(cluster, node, one)
-            for one in node.set_aside
-            if not node.disk_full
-        ]
-    warnings += storage.remote_store_warnings(cluster)
-    peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
-    warnings += [
-        f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
-        f" are down, it founds a second cluster. Set its peers to {peers} and restart it"
-        for node in cluster.nodes
-        if node.lists_no_peers
-    ]
-    return warnings + storage.encryption_warnings(cluster)
+    return findings.lines(findings.of_cluster(cluster), WARNING)
 
 
 def _node_row(node: pb.NodeInfo) -> list[str]:
@@ -492,7 +320,7 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
 
 def _worker_count(node: pb.NodeInfo) -> str:
     total = len(node.workers) or 1
-    down = sum(map(_is_down, node.workers))
+    down = sum(map(is_down, node.workers))
     retiring = sum(worker.is_retiring for worker in node.workers)
     count = f"{total - down} of {total}" if down else str(total)
     return f"{count} ({retiring} retiring)" if retiring else count

@@ -13,19 +13,18 @@ from contextlib import suppress
 from heapq import nlargest
 
 from node.api.admin import space_holders
+from node.api.admin.problems.storage import is_short_of_space
 from node.base.rpc.paging import PAGE_SIZE_MAX
 from node.base.rpc.readable_names import readable
 from node.cli.framework import failures
 from node.cli.framework.impacts import confirm_removal
 from node.cli.framework.output import shown, shown_bytes
-from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import change
 from node.store.metadata.topics.model import INTERNAL_TOPICS, RETAINED_TOPIC, SESSION_QUEUE_PREFIX
 from quorumq import Client, QuorumqError, methods
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.queues_pb2 import LIST_ORDER_SIZE
 
-_FILLING_MS_MAX = 6 * 3_600_000
 _LARGEST_TOPICS = 3
 _INQUIRY_S = 3.0  # for the requests whose answers are optional
 _ADVICE = (
@@ -35,12 +34,11 @@ _ADVICE = (
 
 
 async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list[str]:
-    """Says which disks lack space or soon will, and what holds their space and that of full
-    ones."""
-    short_nodes = list(filter(_is_short_of_space, cluster.nodes))
+    """Says what holds the space of the disks that lack some, or soon will."""
+    short_nodes = list(filter(is_short_of_space, cluster.nodes))
     if not short_nodes:
         return []
-    warnings = [warning for node in short_nodes for warning in _node_warnings(node)]
+    warnings = [_pinned_warning(node) for node in short_nodes if node.disk_pinned_bytes]
     try:
         warnings += await _topic_warnings(client)
     except QuorumqError as error:
@@ -50,7 +48,7 @@ async def space_warnings(client: Client, cluster: pb.GetClusterResponse) -> list
 
 def print_advice(cluster: pb.GetClusterResponse) -> None:
     """Follows the `space_warnings` on standard error, but is not one of them."""
-    if any(map(_is_short_of_space, cluster.nodes)):
+    if any(map(is_short_of_space, cluster.nodes)):
         print(f"hint: {_ADVICE}", file=sys.stderr)
 
 
@@ -106,7 +104,7 @@ def discard_waiting_dead_letters(topic: str, subscription: str, label: str, *, y
 
 async def _check_space(client: Client) -> bool:
     """Returns whether a node is short of space, and warns if it cannot free what is deleted."""
-    short_nodes = list(filter(_is_short_of_space, (await client.admin.get_cluster()).nodes))
+    short_nodes = list(filter(is_short_of_space, (await client.admin.get_cluster()).nodes))
     _warn(_pinned_warning(node) for node in short_nodes if node.disk_pinned_bytes)
     return bool(short_nodes)
 
@@ -123,31 +121,6 @@ async def _obstacles_of(client: Client, topic: str) -> list[str]:
 def _warn(texts: Iterable[str]) -> None:
     for text in texts:
         failures.warn(shown(text))
-
-
-def _is_short_of_space(node: pb.NodeInfo) -> bool:
-    return node.disk_full or _is_filling(node) or node.transfers.HasField("awaiting_space")
-
-
-def _is_filling(node: pb.NodeInfo) -> bool:
-    return node.HasField("disk_full_in_ms") and node.disk_full_in_ms < _FILLING_MS_MAX
-
-
-def _node_warnings(node: pb.NodeInfo) -> Iterator[str]:
-    name = f"node {node.node_id}"
-    if _is_filling(node):
-        yield f"the disk of {name} will be full in {shown_duration(node.disk_full_in_ms)}"
-    if node.transfers.HasField("awaiting_space"):
-        waiting = node.transfers.awaiting_space
-        count = waiting.waiting_partitions
-        partitions = "1 partition" if count == 1 else f"{count:,} partitions"
-        yield (
-            f"the catch-up of {partitions} on {name} waits for disk space, with"
-            f" {shown_bytes(waiting.total_bytes)} to copy. Free some, enlarge the disk, or run"
-            f" `quorumq cluster move-replica TOPIC PARTITION --from {node.node_id} --to NODE`"
-        )
-    if node.disk_pinned_bytes:
-        yield _pinned_warning(node)
 
 
 def _pinned_warning(node: pb.NodeInfo) -> str:

@@ -7,7 +7,6 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from cluster.controller.model import WAITS
 from cluster.tasks import TaskGroup
 from node.cli.framework import failures, option
 from node.cli.framework.output import as_dict, enum_name, shown, shown_name, shown_time
@@ -20,7 +19,7 @@ from quorumq.v1 import errors_pb2
 
 _SILENCE_MS_MAX = 10_000  # After this long without an answer, the command warns of an outage.
 _PROGRESS_S = 5.0  # The interval between reports of the copied bytes.
-_EMPTYING = {pb.OPERATION_KIND_DRAIN_NODE: "drain", pb.OPERATION_KIND_REMOVE_NODE: "removal"}
+
 
 wait_option = option.with_default(
     "--wait/--no-wait",
@@ -57,19 +56,6 @@ def operate(start: Callable[[Client], Awaitable[pb.Operation]], *, wait: bool) -
         raise failures.CommandFailed(reason, operation.error.message)
     if operation.state == pb.OPERATION_STATE_CANCELLED:
         raise failures.CommandFailed("CANCELLED", "another request ended the operation")
-
-
-async def waiting_operations(client: Client) -> list[str]:
-    """Returns a warning for each drain or removal that cannot finish by itself."""
-    try:
-        running = await client.admin.list_operations(running_only=True)
-    except QuorumqError as error:
-        return [f"the state of drains is unknown: {error.message}"]
-    return [
-        f"the {noun} of node {operation.node_id} {shown(operation.progress)}"
-        for operation in running
-        if (noun := _EMPTYING.get(operation.kind)) and operation.progress.startswith(WAITS)
-    ]
 
 
 async def _print_progress(client: Client, operation: pb.Operation) -> None:

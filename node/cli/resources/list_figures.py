@@ -42,6 +42,7 @@ class ListFigures:
     def __init__(self) -> None:
         self._topics: dict[str, pb.TopicStatistics | None] = {}
         self._backlogs: dict[str, dict[str, int | None]] = {}  # by topic and subscription
+        self._leaderless_partitions = 0  # of all topics, since a ranked list may lack theirs
 
     async def load(self, client: Client, topics: Iterable[str]) -> None:
         self._topics = dict.fromkeys(filter(None, topics))
@@ -49,6 +50,8 @@ class ListFigures:
         try:
             for first in range(0, len(names), PAGE_SIZE_MAX):
                 await self._load_some(client, names[first : first + PAGE_SIZE_MAX])
+            totals = (await client.admin.get_statistics(max_items=1)).totals
+            self._leaderless_partitions = totals.leaderless_partitions
         except FeatureNotEnabled:
             return  # The node has a release without statistics.
         except QuorumqError as error:
@@ -65,7 +68,8 @@ class ListFigures:
             if topic.reported_partitions == topic.partitions:
                 self._topics[topic.name] = topic
         for subscription in found.subscriptions:
-            backlog = None if subscription.is_partial else subscription.backlog_records
+            is_known = not (subscription.is_partial or subscription.has_no_offsets)
+            backlog = subscription.backlog_records if is_known else None
             self._backlogs.setdefault(subscription.topic, {})[subscription.name] = backlog
 
     def of(self, topic: str, subscription: str = "") -> dict[str, int | float | None]:
@@ -89,6 +93,8 @@ class ListFigures:
         """Prints the list. Its totals go to standard error, because scripts count the lines."""
         output = current_output()
         output.items(rows, [*columns, _RATE_COLUMN] if order else columns)
+        if order and self._leaderless_partitions:
+            failures.warn("the order may be wrong, because some partitions have no leader")
         if output.form != "table" or len(rows) < 2:
             return
         known = [one for one in self._topics.values() if one is not None]

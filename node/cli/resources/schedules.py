@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 
+from node.base.units import shown_duration
 from node.cli.completion import complete_queue, complete_schedule, complete_topic
 from node.cli.framework import failures, option, typed_pairs
 from node.cli.framework.groups import CommandGroup
 from node.cli.framework.namespaces import listed_namespace_option, namespace_option
 from node.cli.framework.numbers import Milliseconds, lifetime_option
 from node.cli.framework.output import Output, as_dict
-from node.cli.framework.quantities import shown_duration
 from node.cli.framework.session import change, current_output, options, pairs_option, run
 from quorumq.v1 import schedules_pb2 as pb
 

@@ -350,6 +350,9 @@ async def _check_dead_letter_topic(client: Client, wanted: dict[str, Any]) -> No
 def partition_dict(partition: pb.SubscriptionPartition) -> dict[str, Any]:
     if partition.HasField("error"):
         return {"partition": partition.partition, "error": partition.error.message}
+    if partition.has_no_offset:
+        unknown = dict.fromkeys(("ack_floor", "backlog_records", "oldest_unsettled_ms"))
+        return as_dict(partition) | unknown
     return as_dict(partition)
 
 

@@ -33,7 +33,7 @@ from node.store.metadata.topics.model import Subscription, SubscriptionKind, Top
 from node.store.replica.instance_sizes import Figure
 from node.store.replica.local import LocalReplica
 from node.store.replica.open_transactions import blocking_transaction
-from node.store.replica.progress import Progress, consumers_of, read_progress
+from node.store.replica.progress import Progress, consumers_of, oldest_at_ms, read_progress
 from node.store.replica.shared_store import ParkedChange, SharedStore
 from node.store.shared.largest import LargestInstances
 from quorumq.v1 import admin_pb2 as pb
@@ -53,7 +53,8 @@ class SubscriptionReading:
     row: Subscription
     progress: Progress
     balance: Balance | None
-    oldest_at_ms: int | None = None  # when the oldest unsettled record was appended
+    oldest_at_ms: int | None = None  # since when the oldest unsettled record is due; may lie ahead
+    given_up_at_ms: int | None = None  # of the oldest dead letter that is on its way
     consumers: int | None = None  # None for a stream that has only ever had readers
     owners: tuple[str, ...] = ()  # the session or the Kafka members that consume a stream
     members: int = 0  # of a Kafka group that the catalog stores; only partition 0 has them
@@ -140,12 +141,14 @@ def _read_subscription(
     reading = SubscriptionReading(row, read_progress(machine, known_id), balance)
     if reading.progress.oldest_offset is not None:
         with suppress(CorruptRow):
-            reading.oldest_at_ms = local.store.appended_at_ms(reading.progress.oldest_offset)
+            reading.oldest_at_ms = oldest_at_ms(local, known_id, reading.progress.oldest_offset)
     if (queue := machine.queues.get(known_id)) is not None:
         reading.consumers = consumers_of(local, queue)
         reading.is_polled = local.pulls.is_polled(known_id)
         reading.is_redis_group = queue.group is not None
         reading.given_up_records = queue.given_up_records
+        if queue.dead_letters:
+            reading.given_up_at_ms = next(iter(queue.dead_letters.values())).given_up_at_ms
         return reading, queue
     if (owner := machine.positions.owners.get(known_id)) is not None:
         reading.owners = (owner.session_id,)
@@ -266,7 +269,7 @@ def _add_append(reading: PartitionReading, change: ParkedChange) -> bool:
         )
         if queue.progress.oldest_offset is None:
             queue.progress = queue.progress._replace(oldest_offset=reading.appended_records)
-            queue.oldest_at_ms = machine.wall_time_ms
+        queue.oldest_at_ms = min(queue.oldest_at_ms or machine.wall_time_ms, machine.wall_time_ms)
     reading.producers = machine.producers.count
     reading.appended_records += records
     reading.stored_records += records

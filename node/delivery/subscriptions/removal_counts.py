@@ -33,6 +33,8 @@ class RemovalCount:
         end = progress.next_offset if end is None else end
         self.end_offsets[progress.partition] = end
         count = progress.backlog_records + progress.leased_records
+        if progress.has_no_offset:  # The group may have every record still to read.
+            count = progress.account.waiting or progress.next_offset - progress.ack_floor
         if progress.HasField("blocking_transaction"):  # The backlog ends at its first record.
             unstable = max(0, end - progress.blocking_transaction.first_offset)
             count += unstable

@@ -138,15 +138,18 @@ async def _collect_progress(tools: MirrorTools, row: StoredMirror) -> ProgressRe
     """Adds up the progress of all nodes. A standby also counts as `is_copying` while it has work
     that no node reports."""
     progress = await tools.board.everywhere(row)
+    status = progress.mirror
+    status.is_lag_unknown = row.phase is MirrorPhase.PAUSED or bool(status.problems)
     if _is_standby(row):
-        status = progress.mirror
         leaderless = set(tools.context.followed_groups(row.number)) - set(progress.group_ids)
         if tools.context.is_inherited(row):
             status.is_copying = True  # Nothing asks the source what is missing.
+            status.is_lag_unknown = True
         elif leaderless:
             text = f"{len(leaderless)} partitions or shared groups are waiting for a leader"
             status.notices.add(message=text)
             status.is_copying = True
+            status.is_lag_unknown = True
         _add_catalog_progress(status, row)
     return progress
 

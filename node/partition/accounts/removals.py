@@ -19,6 +19,7 @@ from node.partition.accounts import balance
 from node.partition.accounts.account import Account, Cause, Range, with_total
 from node.partition.accounts.table import POOL_ID
 from node.partition.partition import Partition
+from node.partition.positions import Position
 from node.partition.queues.queue import Queue
 
 # Further abandoned streams share one account (see AccountTable), and get no events or history.
@@ -195,6 +196,14 @@ def removing(
     removal = QueueRemoval(machine, queue)
     yield
     removal.count(cause, ranges)
+
+
+def count_consumption(machine: Partition, before: Position | None, after: Position | None) -> None:
+    """Adds the records that a consumer's commit has passed to the node's acknowledgements. The
+    first commit of a Kafka group does not tell where it began to read."""
+    if before is not None and after is not None and before.group_offset >= 0:
+        records = machine.count_records(before.position, after.position)
+        machine.queues.context.counts.acknowledged_records += records
 
 
 def count_stream_move(

@@ -36,6 +36,9 @@ class InstanceSizes:
         page: bytes = self._pages.get(b"b" + number.to_bytes(8)) or b""
         return page[8:].decode(), int.from_bytes(page[:8])
 
+    def backlog_of(self, number: int) -> int:
+        return int.from_bytes(self._pages.get(Figure.BACKLOG.value + number.to_bytes(8)) or b"")
+
     def total(self, namespace: str) -> int:
         return int.from_bytes(self._pages.get(b"u" + namespace.encode()) or b"")
 

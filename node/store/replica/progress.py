@@ -8,6 +8,7 @@ from node.base.accounts import account_message
 from node.partition.accounts.balance import balance_of
 from node.partition.machine import PartitionMachine
 from node.partition.queues.queue import Queue
+from node.store.replica.due_times import oldest_due_ms
 from node.store.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 
@@ -27,6 +28,7 @@ class Progress(NamedTuple):
     retention_dropped_records: int = 0
     ttl_dropped_records: int = 0
     attempt_limit_dropped_records: int = 0
+    has_no_offset: bool = False
 
 
 def stream_position(machine: PartitionMachine, subscription_id: str) -> int:
@@ -35,10 +37,28 @@ def stream_position(machine: PartitionMachine, subscription_id: str) -> int:
     return machine.first_offset if committed is None else committed.position
 
 
+def lacks_offset(machine: PartitionMachine, subscription_id: str) -> bool:
+    """Returns whether a Kafka group has yet to commit. Its position only keeps the records that it
+    may still read. A native consumer that takes over does read from there."""
+    committed = machine.positions.get(subscription_id)
+    is_owned = subscription_id in machine.positions.owners
+    return committed is not None and committed.group_offset < 0 and not is_owned
+
+
+def oldest_at_ms(local: LocalReplica, subscription_id: str, oldest_offset: int) -> int | None:
+    """Returns since when the oldest unsettled record is due, which may be a time in the future.
+    Raises CorruptRow."""
+    if (queue := local.store.machine.queues.get(subscription_id)) is None:
+        return local.store.appended_at_ms(oldest_offset)  # Streams ignore delays.
+    return oldest_due_ms(local.store, queue)
+
+
 def read_progress(machine: PartitionMachine, subscription_id: str) -> Progress:
     """Returns the counts of a queue or a stream subscription."""
     if (queue := machine.queues.get(subscription_id)) is None:
         position = stream_position(machine, subscription_id)
+        if lacks_offset(machine, subscription_id):
+            return Progress(position, None, 0, has_no_offset=True)
         backlog = machine.count_records(position, machine.shared_end)
         # Without a backlog, any later records were redriven to another subscription.
         return Progress(position, machine.live_offset(position) if backlog else None, backlog)
@@ -68,7 +88,8 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     shown = pb.SubscriptionPartition(
         partition=local.partition, next_offset=machine.next_offset, account=account, **counts
     )
-    if oldest_offset is not None and (at_ms := store.appended_at_ms(oldest_offset)) is not None:
+    at_ms = None if oldest_offset is None else oldest_at_ms(local, subscription_id, oldest_offset)
+    if at_ms is not None:
         now_ms = store.stamp().wall_time_ms if store.leader_term else machine.wall_time_ms
         shown.oldest_unsettled_ms = max(0, now_ms - at_ms)
     if (position := machine.positions.get(subscription_id)) is not None:

@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from node.cli.nodes.cluster import dead_letter_warnings, problems_of, warnings_of
+from node.cli.nodes.cluster import problems_of, warnings_of
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.harness import simulated
+from tests.simulation.health import resource_warnings
 
 pytestmark = pytest.mark.longer
 
@@ -27,7 +28,7 @@ async def staying_healthy(client):
     await asyncio.sleep(0.2)
     assert not watching.done()
     watching.cancel()
-    assert findings + await dead_letter_warnings(client) == []
+    assert findings + await resource_warnings(client) == []
 
 
 @simulated

@@ -6,7 +6,7 @@ import pytest
 
 from node.cli.framework.failures import CommandFailed
 from node.cli.nodes import shrinking
-from node.cli.nodes.cluster import problems_of, resource_warnings, warnings_of
+from node.cli.nodes.cluster import problems_of, warnings_of
 from quorumq.v1 import admin_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.harness import simulated
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.longer
 
 async def drain_warnings(client):
     await asyncio.sleep(3)
-    return await resource_warnings(client, await client.admin.get_cluster())
+    return [one for one in warnings_of(await client.admin.get_cluster()) if " waits: " in one]
 
 
 async def shrink(client, node_id):

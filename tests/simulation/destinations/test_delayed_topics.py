@@ -8,7 +8,6 @@ import pytest
 
 import quorumq
 from node.base.records.deaths import DEATHS_HEADER
-from node.cli.nodes.cluster import dead_letter_warnings
 from node.protocols.activemq.destinations.destination import parse_destination
 from node.protocols.activemq.destinations.errors import Problem
 from quorumq.v1.queues_pb2 import QueueConfig
@@ -17,6 +16,7 @@ from tests.simulation.destinations.harness import DLQ, fails, with_destinations
 from tests.simulation.destinations.test_scheduled_messages import MANAGEMENT
 from tests.simulation.destinations.test_transacted_schedules import stored_count
 from tests.simulation.destinations.users import with_users
+from tests.simulation.health import resource_warnings
 from tests.simulation.whole.environment import repeatable_process
 
 SOON = {"AMQ_SCHEDULED_DELAY": 4_000}
@@ -73,13 +73,13 @@ async def test_the_message_reaches_exactly_those_who_are_subscribed_when_it_is_d
 async def test_health_does_not_warn_of_the_exchange_of_a_holding_queue(cluster):
     await cluster.jms().send("topic://t", "x", properties=SOON)
     async with native(cluster) as client:
-        assert await dead_letter_warnings(client) == []
+        assert await resource_warnings(client) == []
         await asyncio.sleep(6)
-        assert await dead_letter_warnings(client) == []
+        assert await resource_warnings(client) == []
         config = QueueConfig(dead_letter_exchange="amq.delayed")
         await client.routing.declare_queue("ordinary__delayed", config=config)
         await asyncio.sleep(2)
-        (warning,) = await dead_letter_warnings(client)
+        (warning,) = await resource_warnings(client)
         assert "default/ordinary__delayed does not exist" in warning
 
 

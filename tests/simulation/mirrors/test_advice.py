@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from node.cli.mirrors.display import mirror_warnings
 from node.protocols.sources.drains import stomp
 from node.protocols.sources.drains.model import SourceBroker
 from quorumq.errors import QuorumqError
+from tests.simulation.health import resource_warnings
 from tests.simulation.mirrors.harness import NAME, two_sites
 from tests.simulation.mirrors.queues import PLACEMENTS, create_queue
 from tests.simulation.mirrors.test_failback import replace
@@ -24,6 +24,23 @@ async def test_a_pattern_that_matches_nothing_is_a_notice(source, standby, *, fo
     assert "nothing at the source matches" in notice.message
     promoted = await standby.promote(force=force)
     assert (list(promoted.promotion.notes), list(promoted.notices)) == ([notice], [])
+
+
+@two_sites(nodes=1)
+async def test_a_paused_mirror_does_not_claim_to_be_current(source, standby):
+    await create_queue(source, "jobs", "shared")
+    await standby.mirror()
+    assert not (await standby.caught_up()).is_lag_unknown
+    mirrors = standby.client.mirrors
+    await mirrors.pause_mirror(NAME)
+    await source.client.send("jobs", b"job")
+    await asyncio.sleep(5)
+    (paused,) = await mirrors.list_mirrors()
+    assert (paused.is_lag_unknown, paused.verdict.kind) == (True, "mirror_paused")
+    await mirrors.resume_mirror(NAME)
+    await standby.caught_up()
+    (resumed,) = await mirrors.list_mirrors()
+    assert (resumed.is_lag_unknown, resumed.HasField("verdict")) == (False, False)
 
 
 class SlowEmptyBroker:
@@ -67,7 +84,7 @@ async def test_a_hand_over_is_a_warning_only_while_it_keeps_a_topic_read_only(
     (outgoing,) = east.catalog.mirror_by_name
     (notice,) = (await east.status(outgoing)).notices
     assert notice.subject == "topic default/jobs"
-    assert "has handed over" in (await mirror_warnings(east.client))[0]
+    assert "has handed over" in (await resource_warnings(east.client))[0]
     with pytest.raises(QuorumqError, match=r"has ended; .* delete it and create it anew"):
         await west.alter(paused=False)
     with pytest.raises(QuorumqError, match=f"another mirror {NAME}; delete it first"):
@@ -81,4 +98,4 @@ async def test_a_hand_over_is_a_warning_only_while_it_keeps_a_topic_read_only(
     await replace(east, "back")
     (notice,) = (await east.status(outgoing)).notices
     assert "none of its topics is left" in notice.message
-    assert not await mirror_warnings(east.client)
+    assert not await resource_warnings(east.client)

@@ -64,7 +64,7 @@ async def test_a_dead_worker_is_named_and_a_dead_node_is_one_problem(cluster: Si
     seen, counted, unlisted = await look(cluster)
     down, lacking = problems_of(seen)
     assert down.startswith("worker 0 of node 3 is down: silent for ")
-    assert lacking == "3 partitions lack a replica that is in sync, on node 3"
+    assert lacking.startswith("3 partitions lack a replica that is in sync, on node 3")
     assert (seen.nodes[2].state, seen.nodes[2].connection_trouble) == (pb.NODE_STATE_ACTIVE, "")
     assert (counted.nodes[2].workers, counted.unreachable_nodes) == ([1], [])
     assert [(node_id, why[:16]) for node_id, why in unlisted] == [(3, "worker 0: silent")]
@@ -74,6 +74,6 @@ async def test_a_dead_worker_is_named_and_a_dead_node_is_one_problem(cluster: Si
     seen, counted, unlisted = await look(cluster)
     down, lacking = problems_of(seen)
     assert down.startswith("node 3 is down: silent for ")
-    assert lacking == "6 partitions lack a replica that is in sync, on node 3"
+    assert lacking.startswith("6 partitions lack a replica that is in sync, on node 3")
     assert [one.node_id for one in counted.unreachable_nodes] == [3]
     assert [(node_id, why[:6]) for node_id, why in unlisted] == [(3, "silent")]

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.snapshot import CatchUpServer
 from node.cli.nodes import recovery
+from node.cli.nodes.cluster import warnings_of
 from node.cli.nodes.disk_space import space_warnings
 from node.store.metadata.shared import apply
 from node.store.replica import differences, instance
@@ -315,7 +316,8 @@ async def test_the_follower_sweeps_what_the_sender_has_compacted(cluster):
 
 async def space_health(cluster):
     async with await ClusterBackend(cluster).connect() as client:
-        return "\n".join(await space_warnings(client, await client.admin.get_cluster()))
+        seen = await client.admin.get_cluster()
+        return "\n".join(warnings_of(seen) + await space_warnings(client, seen))
 
 
 @with_api(host=NO_TAIL)

@@ -1,12 +1,13 @@
 """Checks lists that are ranked by size, backlog and rate, among few and many shared topics."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from node.api.admin import ranking
 from node.cli.activity import top
-from node.cli.nodes.cluster import dead_letter_warnings
+from node.delivery.subscriptions.readings import InstanceReader
 from node.store.metadata import survey
 from node.store.shared import largest
 from quorumq.v1 import admin_pb2 as pb
@@ -15,6 +16,7 @@ from quorumq.v1.queues_pb2 import LIST_ORDER_BACKLOG, LIST_ORDER_RATE, LIST_ORDE
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.api.adapters import with_api
 from tests.simulation.api.secured import batch, refused, root, secured
+from tests.simulation.health import resource_warnings
 from tests.simulation.shared.harness import restart_all, until_parked
 
 
@@ -90,12 +92,12 @@ async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluste
         )
         config = queues_pb2.QueueConfig(dead_letter_exchange="amq.direct")
         await client.routing.declare_queue("fine", config=config)
-        assert await dead_letter_warnings(client) == []
+        assert await resource_warnings(client) == []
         await client.admin.delete_topic("failed")
         config = queues_pb2.QueueConfig(dead_letter_exchange="gone")
         await client.routing.declare_queue("mail", config=config)
         await asyncio.sleep(2)
-        of_topic, of_exchange = await dead_letter_warnings(client)
+        of_topic, of_exchange = await resource_warnings(client)
         assert "topic default/failed of subscription q of default/jobs" in of_topic
         assert "exchange of queue default/mail" in of_exchange
         await client.policies.set_policy(
@@ -108,6 +110,33 @@ async def test_health_names_the_queues_that_lack_their_dead_letter_target(cluste
         )
         await client.send("fine", b"job")
         await asyncio.sleep(5)
-        *_, of_route = await dead_letter_warnings(client)
+        of_route, *_ = await resource_warnings(client)
         assert "default/fine wait: exchange 'amq.direct' has no queue" in of_route
         assert "`quorumq dlq list default/fine --kept-by queue`" in of_route
+
+
+@pytest.mark.longer
+@with_api(nodes=1)
+async def test_the_largest_backlog_is_first_before_a_new_leader_has_read_all_queues(
+    cluster, *, monkeypatch
+):
+    async def read_two(self, topic, within):
+        """Stands for a deadline that passes after two queues have been read from disk."""
+        unread = topic.group_ids[0] not in self._known
+        reads[within] += unread
+        return None if unread and reads[within] > 2 else await read_parked(self, topic, within)
+
+    async with await ClusterBackend(cluster).connect() as client:
+        for number in range(1, 31):
+            await client.routing.declare_queue(f"q{number:02}", placement="shared")
+            async with client.producer(f"q{number:02}") as producer:
+                for _ in range(number):
+                    producer.send(b"x")
+        await until_parked(cluster)
+        await restart_all(cluster)
+        reads, read_parked = Counter(), InstanceReader.read_parked
+        monkeypatch.setattr(InstanceReader, "read_parked", read_two)
+        listed = await client.routing.list_queues(order=LIST_ORDER_BACKLOG)
+        assert [one.name for one in listed] == [f"q{number:02}" for number in range(30, 0, -1)]
+        (figures,) = (await client.admin.get_statistics("q25")).subscriptions
+        assert (figures.backlog_records, figures.is_partial) == (25, False)

@@ -336,12 +336,11 @@ def test_what_is_not_healthy() -> None:
     cluster.counts.under_replicated_partitions = 3
     cluster.nodes[1].out_of_sync_node_ids.extend([1, 3])
     cluster.nodes[2].out_of_sync_node_ids.append(1)
-    assert problems_of(cluster) == [
+    assert [line.partition(". ")[0] for line in problems_of(cluster)] == [
         "the controller has no leader",
         "node 1 is down: silent for 12 s",
         "node 2 refuses records: its disk has 1.0 MiB free",
-        "node 3 gets nothing: it cannot be reached at c:9500 (UNREACHABLE: refused). Check its"
-        " peer_advertise",
+        "node 3 gets nothing: it cannot be reached at c:9500 (UNREACHABLE: refused)",
         "the clock of node 3 is -501ms off",
         "2 partitions have no leader",
         "3 partitions lack a replica that is in sync, on node 1, node 3",

@@ -15,7 +15,6 @@ from node.api.admin.history import points
 from node.api.admin.history.backlogs import SUBSCRIPTION_FIGURES, SUBSCRIPTION_RATES, TOPIC_RATE
 from node.api.admin.history.points import COARSE, FINE, UNKNOWN
 from node.api.admin.history.recorder import HistoryRecorder
-from node.api.admin.history.store import HistoryStore
 from node.api.admin.statistics import AdminStatistics
 from node.base.rpc.call import Call, Deadline
 from node.base.rpc.errors import bad_request, check_within
@@ -64,7 +63,7 @@ class AdminHistory:
     ) -> None:
         self._time = cluster.time
         self._catalog = router.catalog
-        self._store = HistoryStore(cluster)
+        self._store = statistics.history
         self.recorder = HistoryRecorder(cluster, router, statistics, self._store)
 
     async def get_statistics_history(

@@ -1,0 +1,123 @@
+"""Finds the problems of one topic or subscription in its statistics."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from node.api.admin.problems.model import NOTICE, WARNING, problem
+from node.base.rpc.readable_names import readable
+from node.base.units import counted, shown_duration
+from node.store.metadata.topics.labels import owners_label
+from quorumq.v1 import admin_pb2 as pb
+
+BEHIND_MS = 60_000
+_GROWTH_RECORDS_MIN = 100
+_UNSETTLED_MS_MAX = 30 * 60_000
+_TRANSACTION_MS_MAX = 120_000
+_DEAD_LETTER_MS_MAX = 10_000
+_LOSS_SHOWN_MS = 5 * 60_000
+
+
+def topic_problems(topic: pb.TopicStatistics) -> Iterator[pb.Problem]:
+    blocking = topic.blocking_transaction
+    if blocking.age_ms > _TRANSACTION_MS_MAX:
+        age = shown_duration(blocking.age_ms)
+        summary = f"a transaction has held back {readable(topic.name)} for {age}"
+        advice = "Consumers get nothing behind its first record. Abort it if its producer is gone"
+        stall = problem("transaction_stalls", NOTICE, summary, advice, value=blocking.age_ms / 1000)
+        stall.transaction_id = blocking.transaction_id
+        yield stall
+    if topic.is_dead_letter_topic and (count := topic.dead_letter_records):
+        summary = f"{counted(count, 'dead letter')} in {readable(topic.name)}"
+        advice = "Read why these records failed, fix the cause and redrive them"
+        yield problem("dead_letters", NOTICE, summary, advice, value=count)
+
+
+def subscription_problems(
+    one: pb.SubscriptionStatistics, *, dead_letters: int, earlier_peak: int | None, now_ms: int
+) -> Iterator[pb.Problem]:
+    """`dead_letters` is the count of its topic. `earlier_peak` is its largest backlog in the
+    minutes before the last BEHIND_MS, which is needed only if it `is_behind`."""
+    if count := one.failing_records:
+        summary = f"{counted(count, 'failing record')} in {_label(one)}"
+        advice = "They are being retried. Trace one to read why its attempts failed"
+        yield problem("failing_records", NOTICE, summary, advice, value=count)
+    yield from _dead_letter_problems(one)
+    yield from _backlog_problems(one, dead_letters, earlier_peak)
+    count = one.retention_dropped_records
+    if count and now_ms - one.retention_dropped_at_ms < _LOSS_SHOWN_MS:
+        summary = f"retention has removed {counted(count, 'unprocessed record')} from {_label(one)}"
+        advice = "Raise the topic's retention, or add consumers"
+        yield problem("retention_drops", NOTICE, summary, advice, value=count)
+
+
+def is_behind(one: pb.SubscriptionStatistics) -> bool:
+    """Returns whether the backlog is too old to come from a burst or a pause between commits."""
+    is_large = one.backlog_records - one.delayed_records >= _GROWTH_RECORDS_MIN
+    return is_large and one.oldest_unsettled_ms > BEHIND_MS
+
+
+def _backlog_problems(
+    one: pb.SubscriptionStatistics, dead_letters: int, earlier_peak: int | None
+) -> Iterator[pb.Problem]:
+    due = one.backlog_records - one.delayed_records
+    # Leases prove nothing, because the pending entries of a Redis consumer outlive it.
+    is_consumed = one.consumers or one.polled_partitions or one.known_as == "MQTT mapping"
+    if due > 0 and not is_consumed and not one.is_partial:
+        # Dead letters are a problem of their own, and wait for an operator.
+        if not one.is_dead_letter_queue or due > dead_letters:
+            advice = f"It has a backlog of {counted(due, 'record')}. {_remedy(one)}"
+            summary = f"{_label(one)} has no consumers"
+            yield problem("no_consumers", NOTICE, summary, advice, value=due)
+    elif one.oldest_unsettled_ms > _UNSETTLED_MS_MAX:
+        age_ms = one.oldest_unsettled_ms
+        summary = f"a record has been unsettled in {_label(one)} for {shown_duration(age_ms)}"
+        advice = "A consumer may be stuck. Disconnecting it gives its records to the others"
+        yield problem("consumers_behind", NOTICE, summary, advice, value=age_ms / 1000)
+    elif earlier_peak is not None and one.backlog_records >= earlier_peak + _GROWTH_RECORDS_MIN:
+        summary = f"the backlog of {_label(one)} is growing"
+        advice = (
+            f"It rose from {earlier_peak:,} to {counted(one.backlog_records, 'record')}. Add"
+            " consumers or make them faster"
+        )
+        yield problem("backlog_grows", NOTICE, summary, advice, value=one.backlog_records)
+
+
+def _remedy(one: pb.SubscriptionStatistics) -> str:
+    if one.is_dead_letter_queue:
+        return "It receives dead letters. Review them, or start a consumer"
+    if one.known_as == "MQTT session":
+        return (
+            "Its MQTT client is offline. Delete the session if the client will not return, or limit"
+            " it with a policy"
+        )
+    noun = one.known_as or "subscription"
+    return f"Start a consumer, or delete the {noun} if it is no longer needed"
+
+
+def _dead_letter_problems(one: pb.SubscriptionStatistics) -> Iterator[pb.Problem]:
+    count = one.dead_lettering_records
+    if one.lacks_dead_letter_target:
+        target = f"topic {readable(one.dead_letter_topic)}" if one.dead_letter_topic else "exchange"
+        summary = f"the dead-letter {target} of {_label(one)} does not exist"
+        advice = _commands(one) if one.dead_letter_wait_reason else ""
+        yield problem("no_dead_letter_target", WARNING, summary, advice, value=count)
+    elif one.dead_letter_wait_reason:
+        summary = f"the dead letters of {_label(one)} wait: {one.dead_letter_wait_reason}"
+        yield problem("dead_letters_wait", WARNING, summary, _commands(one), value=count)
+    elif one.oldest_dead_letter_ms > _DEAD_LETTER_MS_MAX:
+        summary = f"the dead letters of {_label(one)} are not stored yet"
+        advice = "Check that their destination accepts records"
+        yield problem("dead_letters_wait", NOTICE, summary, advice, value=count)
+
+
+def _commands(one: pb.SubscriptionStatistics) -> str:
+    listing = shlex.join(["quorumq", "dlq", "list", one.topic, "--kept-by", one.name])
+    return (
+        f"`{listing}` lists the letters, `dlq redrive` retries them, and `dlq purge` discards them"
+    )
+
+
+def _label(one: pb.SubscriptionStatistics) -> str:
+    return owners_label(readable(one.topic), readable(one.name), one.known_as)
