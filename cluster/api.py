@@ -33,6 +33,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
 from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
+from cluster.disk_health import DISK_HANGS, Withdrawal
 from cluster.duplicates import DuplicateNode, Duplicates
 from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
 from cluster.group import OF_ONE_GROUP, Group
@@ -84,6 +85,7 @@ from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfer
 from cluster.v1 import calls_pb2 as pb
 
 __all__ = [
+    "DISK_HANGS",
     "MEMBERSHIP_KEY",
     "NO_JUMP",
     "OF_ONE_GROUP",
@@ -132,6 +134,7 @@ __all__ = [
     "Transferring",
     "Transfers",
     "UnknownMachineVersion",
+    "Withdrawal",
     "begin_run",
     "peer_method",
 ]
@@ -217,6 +220,7 @@ class Cluster:
         self.host = host = self._new_host()
         self.calls = host.calls
         self.time = host.time
+        self.disk = host.disk
         self._founding = Founding(
             me=me,
             boot_id=bootstrap.identity.boot_id,
@@ -508,6 +512,11 @@ class Cluster:
         """Returns why this node cannot send to another, even if it still receives from it."""
         return self.host.transport.trouble(node_id)
 
+    def has_withdrawn(self, node_id: int) -> bool:
+        """Returns whether another node refuses this one because its disk hangs."""
+        trouble = self.trouble(node_id)
+        return trouble is not None and trouble.message == DISK_HANGS
+
     def occupant(self, node_id: int) -> pb.Occupant | None:
         """Returns the empty or foreign node that answers at a member's address, if any."""
         return self._claims.occupant(node_id)
@@ -706,6 +715,8 @@ class Cluster:
     # --- Receiver --------------------------------------------------------------------------------
 
     async def admit(self, peer: Peer, source: str, method: str) -> None:
+        if self.disk.withdrawal.is_active:
+            raise PeerError("UNREACHABLE", DISK_HANGS)
         await self.admission.admit(peer, source, method)
 
     def refused(self, error: PeerError) -> None:

@@ -1,4 +1,4 @@
-"""Transfers the leaderships of a node that is stopping or out of disk space."""
+"""Transfers the leaderships of a node that is stopping, or whose disk is full or slow."""
 
 from __future__ import annotations
 

@@ -6,8 +6,9 @@ batch durable, where an fsync per group would not scale to many partitions.
 
 While a flush is in progress, turns only apply committed entries, and new work waits for the next
 batch. Batches therefore grow with the load. A leader whose disk hangs stops sending, so the other
-replicas replace it. There is one exception: a node with CPU to spare sends new proposals to the
-followers once during each flush, so that their flush does not have to follow its own.
+replicas replace it (see also disk_health.py). There is one exception: a node with CPU to spare
+sends new proposals to the followers once during each flush, so that their flush does not have to
+follow its own.
 
     messages, proposals --> _want(group) --> turn: collect -> send -> apply -> write -> flush
                                    ^                                                     |
@@ -28,6 +29,7 @@ from cluster.cluster_time import ClusterTime
 from cluster.commit_notifier import CommitNotifier
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.deferred import DeferredProposals
+from cluster.disk_health import DiskHealth
 from cluster.entry_repair import EntryRepairer
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.group_clocks import GroupClocks
@@ -122,14 +124,16 @@ class Host:
         self._collected: list[Group] = []  # groups in the batch that is being flushed
         self._turn_scheduled = self._flushing = self._stopped = False
         self._may_send_early = False  # new proposals, during the running flush
-        self._is_unfit = False  # to lead: it is stopping, or its disk is full or slow
+        self._is_unfit = False  # to lead: it is stopping, or its disk is full
         self._ticks = self._open_bytes = 0  # The latter is the `work_bytes` in the open batch.
         self._loop = asyncio.get_running_loop()
+        self.disk = DiskHealth(self.peers, load, options, self._announce_fitness)
         self._outbox = Outbox(
             self.peers,
             transport,
             self.time,
             load,
+            self.disk,
             posted_bytes_max=options.posted_bytes_max,
             leads_last=options.leads_last,
         )
@@ -274,12 +278,16 @@ class Host:
         """
         if avoids_leadership != self._is_unfit:
             self._is_unfit = avoids_leadership
-            self._outbox.avoids_leadership = avoids_leadership or self.options.leads_last
-            self._outbox.is_last_resort = self.options.leads_last and not avoids_leadership
-            self._deferred.is_enabled = not avoids_leadership  # The node may be about to stop.
-            for group in self.groups.values():
-                group.core.set_avoids_leadership(self._outbox.avoids_leadership)
-            self._outbox.send(beat=True)
+            self._announce_fitness()
+
+    def _announce_fitness(self) -> None:
+        is_unfit = self._is_unfit or self.disk.slow.is_set()
+        self._outbox.avoids_leadership = is_unfit or self.options.leads_last
+        self._outbox.is_last_resort = self.options.leads_last and not is_unfit
+        self._deferred.is_enabled = not is_unfit  # The node may be about to stop.
+        for group in self.groups.values():
+            group.core.set_avoids_leadership(self._outbox.avoids_leadership)
+        self._outbox.send(beat=True)
 
     def may_lead(self, node_id: int) -> bool:
         """Returns whether leaderships may be transferred to the node."""
@@ -516,6 +524,7 @@ class Host:
         assert not self._flushing, "a flush is under way"
         self._flushing, self._open_bytes = True, 0
         self._may_send_early = not self.load.current.is_short_of_cpu
+        self.disk.flush_began()
         self.engine.start_sync(self._flushed)
 
     def _flushed(self, failure: StorageError | None) -> None:
@@ -528,6 +537,7 @@ class Host:
         self._flushing = self._may_send_early = False
         collected, self._collected = self._collected, []
         try:
+            self.disk.flush_ended(self.engine.last_flush_ms())
             for group in collected:
                 self._run_isolated(group, self._synced)
             if self._pending_groups or self._uncollected:
@@ -583,12 +593,19 @@ class Host:
             self._turn()
         if self._open_bytes:
             self._write_open_batch()
+        self._check_disk()
         self.checkpointer.tick(self.groups)
         if self._ticks % _EXPIRY_TICKS == 0:
             self._catch_ups.expire()
         if self._ticks % self.options.beat_ticks == 0:
             self.load.tick()
             self._outbox.send(beat=True)
+
+    def _check_disk(self) -> None:
+        self.disk.tick()
+        if not (self._flushing or self._stopped) and self.disk.wants_flush:
+            self.engine.write(self.engine.new_batch())  # Without a write, nothing would be synced.
+            self._start_flush()
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
@@ -605,6 +622,9 @@ class Host:
 
     def receive(self, peer: Peer, envelope: Envelope) -> None:
         if self._stopped:
+            return
+        if envelope.beat is not None and envelope.beat.disk_hangs:
+            self.peers.disk_hangs(peer.node_id)
             return
         heard = self.peers.heard(peer, envelope.beat)
         if envelope.beat is not None:

@@ -33,6 +33,7 @@ class HostOptions:
     catch_ups_max           concurrent checkpoint fetches, and likewise concurrent ones served
     catch_up_chunk_bytes    entries or segments in one catch-up message
     transfer_bytes_per_s    limit on catch-ups and uploads unless the catalog has one; 0 is none
+    flush_slow_ms           flush time below which a disk never counts as slow (disk_health.py)
     leads_last              the node leads only the groups that no other node can lead
     """
 
@@ -53,4 +54,5 @@ class HostOptions:
     catch_ups_max: int = 2
     catch_up_chunk_bytes: int = 128 << 10  # live traffic waits about 6 ms per MiB on each side
     transfer_bytes_per_s: int = 0
+    flush_slow_ms: int = 50
     leads_last: bool = False

@@ -145,6 +145,9 @@ class Engine(EngineReader, Protocol):
         """A recent measurement of the disk space available for new data. It excludes the free space
         reserved for writes that are still in memory. Raises StorageError."""
 
+    def last_flush_ms(self) -> float:
+        """Returns how long the disk took for the latest sync that has ended."""
+
     async def sync(self) -> None:
         """Makes earlier writes durable. Calls must not overlap, which is asserted.
 
@@ -562,6 +565,8 @@ class NodeBeat:
     reserve_bytes       with `disk_full`, what it can still store (`SpaceAccount.reserve_bytes`)
     load                what flow control needs to know of it
     is_last_resort      although it avoids leadership, it accepts what no other node can lead
+    flush_ms            how long its flushes take (disk_health.py); None before 0.9.0
+    disk_hangs          it must count as down, and the rest of the envelope is void
     """
 
     wall_ms: int
@@ -574,6 +579,8 @@ class NodeBeat:
     reserve_bytes: int = 0
     load: Load = NO_LOAD
     is_last_resort: bool = False
+    flush_ms: int | None = None
+    disk_hangs: bool = False
 
 
 @dataclass(slots=True)

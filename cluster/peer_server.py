@@ -127,9 +127,13 @@ class PeerServer:
         self._closed = True
         if self._server is not None:
             self._server.close()
-        for frames in self._connections:
-            frames.abort()
+        self.disconnect()
         await self._tasks.cancel_and_wait()
+
+    def disconnect(self) -> None:
+        """Closes all connections. The receiver decides whether new ones are admitted."""
+        for frames in list(self._connections):
+            frames.abort()
 
     def _connected(self, frames: Frames) -> None:
         if self._closed:

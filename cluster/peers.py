@@ -36,6 +36,7 @@ class PeerState:
         "alive",
         "avoids_leadership",
         "boot_id",
+        "flush_ms",
         "is_last_resort",
         "leads_known",
         "leads_version",
@@ -53,6 +54,7 @@ class PeerState:
         self.avoids_leadership = False
         self.is_last_resort = False
         self.load = NO_LOAD
+        self.flush_ms: int | None = None
         self.leads_known = False  # the local list of its leaderships is complete
         self.leads_version = 0  # the version of that list, or 0 if none was received
         self.leads_version_sent = 0  # the version of our list sent to it; 0 forces a complete one
@@ -127,6 +129,25 @@ class Peers:
         state = self._nodes.get(node_id)
         return state.load if state is not None and state.alive else NO_LOAD
 
+    def flush_times_ms(self) -> list[int]:
+        """Returns the flush times that the live peers have reported."""
+        states = self._nodes.values()
+        return [one.flush_ms for one in states if one.alive and one.flush_ms is not None]
+
+    def majority_flush_ms(self) -> int | None:
+        """Returns the time in which a majority of all machines flush, without the help of this one.
+        Returns None if too few are alive. A machine is as slow as its slowest worker."""
+        here = self.machines.get(OWN, self.node_id)
+        machines = {here}
+        times_ms: dict[int, int] = {}
+        for node_id, state in self._nodes.items():
+            machine = self.machines.get(node_id, node_id)
+            machines.add(machine)
+            if machine != here and state.alive and state.flush_ms is not None:
+                times_ms[machine] = max(state.flush_ms, times_ms.get(machine, 0))
+        majority = len(machines) // 2 + 1
+        return sorted(times_ms.values())[majority - 1] if len(times_ms) >= majority else None
+
     def set_full(self, node_id: int, is_full: bool, reserve_bytes: int) -> None:
         if is_full:
             self.full[node_id] = reserve_bytes
@@ -175,6 +196,7 @@ class Peers:
             state.avoids_leadership = beat.avoids_leadership
             state.is_last_resort = beat.is_last_resort
             state.load = beat.load
+            state.flush_ms = beat.flush_ms
             self.set_full(peer.node_id, beat.disk_full, beat.reserve_bytes)
             if beat.asks_leads:
                 self.resend_leads(peer.node_id)
@@ -188,6 +210,11 @@ class Peers:
         state = self._nodes.get(node_id)
         if state is not None and state.alive:
             state.silent_ticks = max(state.silent_ticks, self.silence_ticks - RECONNECT_TICKS)
+
+    def disk_hangs(self, node_id: int) -> None:
+        """Makes the node count as down from the next tick on, until it is `heard` again."""
+        if (state := self._nodes.get(node_id)) is not None:
+            state.silent_ticks = max(state.silent_ticks, self.silence_ticks)
 
     def tick(self) -> list[int]:
         """Advances the silence counters and returns the nodes that now count as down."""

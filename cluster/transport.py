@@ -54,6 +54,7 @@ CATCH_UP_QUEUE_BYTES_MAX = 4 << 20
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.02, 0.2
 REFUSED_BACKOFF_S = 1.0
 _PASSING_TROUBLES = ("UNREACHABLE", "CLOSED", "BUSY")  # These get the shorter backoff.
+_SUSPENDED = "this node has withdrawn from the cluster"
 # The interval between keepalives on a stream, and the silence after which it is closed.
 SIGN_S, SILENCE_S = 0.5, 2.0
 
@@ -86,6 +87,7 @@ class TcpTransport:
         self.tasks = TaskGroup("transport", on_failure=on_failure)
         self._lookups = Lookups(self.tasks)
         self._links: dict[int, _PeerLink] = {}
+        self._is_suspended = False
         self.closed = False
 
     def set_peer(self, node_id: int, endpoint: str | None) -> None:
@@ -187,6 +189,13 @@ class TcpTransport:
         link = self._links.get(node_id)
         return link.trouble if link is not None and link.frames is None else None
 
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Closes all connections and opens none, or lets them be opened again."""
+        self._is_suspended = is_suspended
+        if is_suspended:
+            for link in self._links.values():
+                link.abort_all()
+
     async def close(self) -> None:
         """Closes all streams, calls and connections. No callback follows. It is idempotent."""
         self.closed = True
@@ -197,6 +206,8 @@ class TcpTransport:
 
     async def connect(self, endpoint: str, node_id: int, purpose: pb.Purpose) -> Frames:
         """Connects and sends the Hello. Raises PeerError UNREACHABLE or WRONG_NODE."""
+        if self._is_suspended:
+            raise PeerError("UNREACHABLE", _SUSPENDED)
         is_stream = purpose == pb.PURPOSE_STREAM
         timeout_s = STREAM_CONNECT_TIMEOUT_S if is_stream else CONNECT_TIMEOUT_S
         address, worker = split_endpoint(endpoint)
@@ -218,9 +229,9 @@ class TcpTransport:
         except PeerError:
             frames.abort()
             raise
-        if self.closed:
+        if self.closed or self._is_suspended:
             frames.abort()
-            raise PeerError("UNREACHABLE", "this node is closing")
+            raise PeerError("UNREACHABLE", "this node is closing" if self.closed else _SUSPENDED)
         if is_stream or purpose == pb.PURPOSE_CALL:
             frames.give_up_unread()
         frames.send(self.identity.hello(node_id, purpose))
@@ -275,7 +286,7 @@ class _PeerLink:
         self._task.cancel()
         if self._surplus_timer is not None:
             self._surplus_timer.cancel()
-        self._abort_all()
+        self.abort_all()
 
     async def connect(self, purpose: pb.Purpose) -> Frames:
         """Opens a connection that is closed together with the peer's others, and sends the Hello.
@@ -312,7 +323,7 @@ class _PeerLink:
         self._connections.pop(frames, None)
         self._idle.pop(frames, None)
 
-    def _abort_all(self) -> None:
+    def abort_all(self) -> None:
         for frames in list(self._connections):
             frames.abort()
 
@@ -415,7 +426,7 @@ class _PeerLink:
             await self._watch_liveness(frames)
         finally:
             self.frames = None
-            self._abort_all()
+            self.abort_all()
             if not self._transport.closed:
                 receiver.peer_lost(self.node_id)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cluster.cluster_time import ClusterTime
+from cluster.disk_health import DiskHealth
 from cluster.group import Group
 from cluster.interfaces import Envelope, NodeBeat, Transport, WriteBatch
 from cluster.load import LoadMeter
@@ -92,6 +93,7 @@ class Outbox:
         transport: Transport,
         time: ClusterTime,
         load: LoadMeter,
+        disk: DiskHealth,
         *,
         posted_bytes_max: int,
         leads_last: bool,
@@ -101,6 +103,7 @@ class Outbox:
         self._transport = transport
         self._time = time
         self._load = load
+        self._disk = disk
         self._posted_bytes_max = posted_bytes_max
         self.messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
         self._posted_bytes: dict[int, int] = {}  # entry bytes in those messages
@@ -125,7 +128,7 @@ class Outbox:
 
     def send(self, *, beat: bool = False) -> None:
         outbox, self.messages, self._posted_bytes = self.messages, {}, {}
-        includes_beat = beat or self._peers.has_unsent_leads
+        includes_beat = beat or self._peers.has_unsent_leads or self._disk.hangs
         for node_id in self._peers.nodes if includes_beat else outbox:
             messages = outbox.get(node_id, [])
             node_beat = None
@@ -143,5 +146,7 @@ class Outbox:
                     reserve_bytes=peers.full.get(peers.node_id, 0),
                     load=self._load.current,
                     is_last_resort=self.is_last_resort,
+                    flush_ms=self._disk.flush_ms,
+                    disk_hangs=self._disk.hangs,
                 )
             self._transport.send(node_id, Envelope(node_beat, messages))

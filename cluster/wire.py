@@ -277,6 +277,8 @@ def _encode_beat(beat: NodeBeat) -> pb.NodeBeat:
         backlogs=beat.load.backlogs,
         delivered_per_s=beat.load.delivered_per_s,
         is_last_resort=beat.is_last_resort,
+        flush_ms=beat.flush_ms,
+        disk_hangs=beat.disk_hangs,
     )
     if beat.leads is not None:
         wire.leads.version, wire.leads.since = beat.leads.version, beat.leads.since
@@ -421,8 +423,9 @@ def _decode_beat(wire: pb.NodeBeat) -> NodeBeat:
     flags = wire.avoids_leadership, wire.asks_leads, wire.disk_full
     jumps_ms = wire.ignored_jump_ms, wire.unconfirmed_ms
     load = Load(wire.is_short_of_cpu, wire.backlogs, wire.delivered_per_s)
+    disk = wire.flush_ms if wire.HasField("flush_ms") else None, wire.disk_hangs
     return NodeBeat(
-        wire.wall_ms, leads, *flags, *jumps_ms, wire.reserve_bytes, load, wire.is_last_resort
+        wire.wall_ms, leads, *flags, *jumps_ms, wire.reserve_bytes, load, wire.is_last_resort, *disk
     )
 
 

@@ -5,6 +5,7 @@ The disk, network and clock come from a Platform: a real one in node.py, or the 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -56,6 +57,7 @@ from node.store.tiering.remote import RemoteStore
 
 logger = logging.getLogger(__name__)
 
+_HAND_OVER_S = 5.0
 _TOPIC_BYTES = 400  # an estimate of the catalog's pages for one shared topic
 
 
@@ -157,6 +159,7 @@ class Broker:
         self._tasks.start(self.reclaimer.run(), name="reclaim")
         self._tasks.start(self._uptime.run(), name="uptime")
         self._tasks.start(self._corrector.run(), name="time-corrector")
+        self._tasks.start(self._hand_over_while_slow(), name="slow disk")
         self._start_compaction()
         self.tiering.start()
 
@@ -187,6 +190,12 @@ class Broker:
         self.counters.leaders_handed_over += await self.cluster.hand_over_leaderships(
             within_s=within_s
         )
+
+    async def _hand_over_while_slow(self) -> None:
+        """Repeats the transfers, because a node that avoids leadership can still be elected."""
+        while await self.cluster.disk.slow.wait():
+            await self.hand_over_leaderships(within_s=_HAND_OVER_S)
+            await asyncio.sleep(_HAND_OVER_S)
 
     async def stop(self, *, grace_s: float) -> None:
         """Transfers leaderships for at most `grace_s`, and ends all tasks. The engine stays

@@ -232,6 +232,7 @@ class Node:
             services=PeerServices(services.peer_handlers(), status_of=status_of),
             tls=self._tls,
         )
+        broker.cluster.disk.withdrawal.watch(partial(self._follow_withdrawal, broker, peer_server))
         if self._tls is not None:
             self._tasks.start(self._tls.watch_files(), name="TLS files")
         self._watch_process(folder, broker, services)
@@ -261,6 +262,13 @@ class Node:
             self._tasks.start(_raise_format_after_upgrade(folder, broker), name="folder format")
         logger.info("this node serves clients at %s", config.listen)
         self._become_ready(broker)
+
+    def _follow_withdrawal(self, broker: Broker, peer_server: PeerServer) -> None:
+        """Leaves or rejoins the peers. The servers of clients and `Health` follow by themselves."""
+        is_withdrawn = broker.cluster.disk.withdrawal.is_active
+        self.transport.set_suspended(is_withdrawn)
+        if is_withdrawn:
+            peer_server.disconnect()
 
     async def _run_set_up(
         self, set_up: SetUp, folder: DataFolder, broker: Broker, services: Services
@@ -370,7 +378,6 @@ class Node:
         return DiskWatch(
             folder,
             disk_free_bytes_min=config.disk_free_bytes_min,
-            flush_slow_ms=config.flush_slow_ms,
             hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
@@ -448,6 +455,7 @@ class Node:
             running_clock=broker.cluster.running_clock,
             input=self._input,
             warnings=services.warnings,
+            withdrawal=broker.cluster.disk.withdrawal,
         )
 
     def _certificate_expires_at_ms(self) -> int | None:
@@ -694,6 +702,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
             catch_ups_max=config.catch_ups_max,
             transfer_bytes_per_s=config.transfer_bytes_per_s,
             room_bytes_min=max(config.disk_free_bytes_min // 2, 2 * ROOM_TO_OPEN_BYTES),
+            flush_slow_ms=config.flush_slow_ms,
             leads_last=config.is_leading_last,
         ),
         # Space is reclaimed before appends have to be refused.

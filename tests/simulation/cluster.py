@@ -152,6 +152,7 @@ class SimNode:
         )
         self.broker = self._new_broker(platform, bootstrap)
         self._serve_clients(self.broker)
+        self.broker.cluster.disk.withdrawal.watch(partial(self._follow_withdrawal, self.broker))
         if self.parent_id:
             self.broker.cluster.on_change(partial(self._check_voters, self.broker.catalog))
 
@@ -162,6 +163,19 @@ class SimNode:
                 platform.failed(error)
 
         self.starting = asyncio.get_running_loop().create_task(start(self.broker))
+
+    def _follow_withdrawal(self, broker: Broker) -> None:
+        """Stands for what node/server/node.py and the gRPC server do."""
+        if self.broker is not broker:
+            return
+        is_withdrawn = broker.cluster.disk.withdrawal.is_active
+        self._transport.set_suspended(is_withdrawn)
+        self._port.is_suspended = is_withdrawn
+        if is_withdrawn:
+            self._port.disconnect()
+            self._server.cut()
+        else:
+            self._server.repair()
 
     def _sync_start(self) -> None:
         self.engine.sync_at_once()

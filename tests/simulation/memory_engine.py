@@ -189,6 +189,9 @@ class MemoryEngine:
         self.room_bytes = disk_bytes  # the same
         self.shared_disk: Disk | None = None  # the same; it then decides the free space
         self.hangs_s = 0.0  # the same, for one sync
+        self.slower_s = 0.0  # the same, for every sync
+        self._held_syncs: list[Callable[[], None]] | None = None  # a list while the disk hangs
+        self._last_sync_s = 0.0
         self.commit_number = self.durable_number = self.recovered_number = 0
         self.lost_durable_data = False
         self.syncs = 0
@@ -290,6 +293,10 @@ class MemoryEngine:
             return
 
         def end() -> None:
+            if self._held_syncs is not None:
+                self._held_syncs.append(end)
+                return
+            self._last_sync_s = loop.time() - began_at
             try:
                 self._end_sync(number)
             except StorageError as error:
@@ -297,11 +304,15 @@ class MemoryEngine:
             else:
                 done(None)
 
+        began_at = loop.time()
         loop.call_later(self._next_sync_s(), end)
+
+    def last_flush_ms(self) -> float:
+        return 1000 * self._last_sync_s
 
     def _next_sync_s(self) -> float:
         hangs_s, self.hangs_s = self.hangs_s, 0.0
-        return self._sync_delay_s() + hangs_s
+        return self._sync_delay_s() + self.slower_s + hangs_s
 
     def _end_sync(self, number: int) -> None:
         self._check()
@@ -381,6 +392,17 @@ class MemoryEngine:
         engine.durable_number = last
         engine.lost_durable_data = last < durable
         return engine
+
+    def hang(self) -> None:
+        """No sync of a running node ends until `recover`."""
+        self._held_syncs = self._held_syncs or []
+
+    def recover(self) -> None:
+        """The disk neither hangs nor is slow any longer."""
+        held, self._held_syncs = self._held_syncs, None
+        self.slower_s = 0.0
+        for end in held or ():
+            asyncio.get_running_loop().call_soon(end)
 
     def fail_next_write(self) -> None:
         self._next_write_fails = True

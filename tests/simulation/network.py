@@ -172,7 +172,7 @@ class SimNetwork:
                     await waiter
             except TimeoutError:
                 raise PeerError("UNREACHABLE", f"node {recipient.node_id} is silent") from None
-        if sender.closed or recipient.closed:
+        if sender.closed or recipient.closed or sender.is_suspended:
             raise PeerError("UNREACHABLE", "the connection broke")
 
     def add_stream(self, stream: _Stream) -> None:
@@ -305,6 +305,7 @@ class SimTransport:
         self.receiver = receiver
         self.endpoint = endpoint
         self.closed = False
+        self.is_suspended = False
         self.admitted_by: set[str] = set()  # the endpoints that have served a stream or a request
         self.queue_bytes_max = queue_bytes_max
         self._network = network
@@ -313,6 +314,7 @@ class SimTransport:
         self._links: dict[int, asyncio.Task[None]] = {}
         self._outgoing: dict[int, _Stream] = {}
         self._incoming: dict[int, _Stream] = {}
+        self._serving: dict[asyncio.Task[Any], None] = {}  # the calls to and from this node
         self._refusals: dict[int, PeerError] = {}  # of the latest attempt to open a stream
 
     def set_peer(self, node_id: int, endpoint: str | None) -> None:
@@ -375,6 +377,15 @@ class SimTransport:
                 if chunk.done:
                     return
         raise PeerError("UNREACHABLE", f"node {node_id} ended the catch-up before it was done")
+
+    def set_suspended(self, is_suspended: bool) -> None:
+        """Also does what `PeerServer.disconnect` does."""
+        self.is_suspended = is_suspended
+        if is_suspended:
+            for stream in [*self._outgoing.values(), *self._incoming.values()]:
+                stream.end()
+            for served in self._serving:
+                served.cancel()
 
     def crash(self) -> None:
         """The process is gone, at once: no callback after it. Its peers' streams break."""
@@ -487,9 +498,12 @@ class SimTransport:
             work.close()
             raise PeerError("UNREACHABLE", f"node {target.node_id} is gone")
         served = target._tasks.start(work, name=f"serve-{name}")
+        self._serving[served] = target._serving[served] = None
         try:
             await asyncio.wait([served])
         finally:
+            self._serving.pop(served, None)
+            target._serving.pop(served, None)
             served.cancel()
         if served.cancelled() or served.exception() is not None:
             raise PeerError("UNREACHABLE", f"node {target.node_id} went away")

@@ -53,6 +53,7 @@ def server_parts(node, broker, **settings):
         running_clock=broker.cluster.running_clock,
         input=NodeInput(config.process_memory_limit),
         warnings=node.services.warnings,
+        withdrawal=broker.cluster.disk.withdrawal,
     )
 
 

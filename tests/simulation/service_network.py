@@ -37,6 +37,7 @@ class ServicePort:
         self.network = network
         self.node_id = node_id
         self.ends = {}  # of its connections in both directions
+        self.is_suspended = False
         self._serve = None
         self._opened = {}  # multiplexers by node id
         self._tasks = TaskGroup("peer services", on_failure=on_failure)
@@ -59,6 +60,8 @@ class ServicePort:
         peer = self.network.ports.get(node_id)
         if peer is None or self._serve is None or self.network.is_blocked(self.node_id, node_id):
             raise PeerError("UNREACHABLE", f"no connection to node {node_id}")
+        if self.is_suspended or peer.is_suspended:
+            raise PeerError("UNREACHABLE", "one of the nodes has withdrawn")
         here, there = _End(self), _End(peer)
         here.other, there.other = there, here
         Multiplexer(there, accept=peer.accept)

@@ -50,6 +50,7 @@ _FRAGILE_NAMES_MAX = 10
 logger = logging.getLogger(__name__)
 
 _DELETE = peer_method("admin.delete_set_aside", pb.SetAsideDirectory, pb.SetAsideDirectory)
+_WITHDRAWN = "its disk hangs, so it refuses clients and peers. It returns when the disk works again"
 _FINDINGS_MAX = 20
 
 _CHECK_TIMEOUT_S = 2.0
@@ -162,6 +163,8 @@ class AdminCluster:
             info.has_empty_successor = not occupant.has_cluster
             if occupant.has_cluster:
                 info.foreign_cluster_id = occupant.shown_cluster_id
+        if self.cluster.has_withdrawn(node_id):
+            info.warnings.append(_WITHDRAWN)
         info.MergeFrom(report)
         return info
 
@@ -214,7 +217,7 @@ class AdminCluster:
             under_replicated_partitions=under_replicated,
             out_of_sync_node_ids=sorted(out_of_sync),
             exposure=pb.PortExposure(problems=self.exposure),
-            warnings=self.warnings.current(),
+            warnings=[*self.cluster.disk.warnings(), *self.warnings.current()],
             lists_no_peers=self.cluster.lists_no_peers,
             leads_last=self.cluster.leads_last,
             salvaged_replicas=salvaged,

@@ -649,7 +649,9 @@ class Settings:
     )
     retention_interval_ms: int = _duration(5_000, "Interval between retention checks.", least=10)
     flush_slow_ms: int = _duration(
-        1_500, "Disk flush time above which the node transfers leadership to other nodes."
+        50,
+        "Usual flush time from which a node transfers leadership to other nodes, if theirs is much"
+        " shorter.",
     )
 
     # --- disk

@@ -177,7 +177,16 @@ class TopologyBarrier:
             node_id=self._cluster.node_id, started_at_ms=self._started_at_ms
         )
         committed = await self._ask_leader(_LEASE, request, _ATTEMPT_TIMEOUT_S)
-        await self._await_version(committed)
+        leader_of = partial(self._cluster.leader_of, CONTROLLER_GROUP_ID)
+        granted_by = leader_of()
+        # Every request extends the time for which changes wait for this node. One that cannot apply
+        # the catalog therefore does not ask the same leader again until it has.
+        await retry(
+            partial(self._await_version, committed),
+            on=PeerError,
+            when=lambda _error: leader_of() == granted_by,
+            pause_s=QUICK_RETRY_S,
+        )
         self._valid_until = asked_at + LEASE_S
         self.is_cut_off = False
 

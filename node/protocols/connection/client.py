@@ -160,7 +160,10 @@ class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
         self.output = Output(self.transport, self, self.budget.sending)
         self.server.connections[self] = None
         self._registry_id = self.server.node.registry.add(self)
-        self.advance()
+        if self.server.node.withdrawal.is_active:
+            self.disconnect()
+        else:
+            self.advance()
 
     def connection_lost(self, error: Exception | None) -> None:
         if not self.is_lost:

@@ -105,10 +105,13 @@ class Listener:
         """Aborts all connections, because closing would wait for clients that do not read."""
         self.stop_listening()
         self._connections_max = 0  # A connection may be accepted but not yet admitted.
-        for transport in list(self._open):
-            self._abort(transport)
+        self.abort_all()
         for server in self._servers:
             await server.wait_closed()
+
+    def abort_all(self) -> None:
+        for transport in list(self._open):
+            self._abort(transport)
 
     def reset(self, transport: asyncio.Transport) -> None:
         """Closes a connection so that the client's next write fails, and passes all input that has

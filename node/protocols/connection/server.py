@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from cluster.api import DISK_HANGS, Withdrawal
 from cluster.tasks import FailureReader, TaskGroup
 from node.api.admin.connections.activity import ClientActivity
 from node.api.broker import BrokerApi
@@ -26,6 +27,8 @@ from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.sending import SendingBudget
 
 _DRAIN_S = 5.0
+# Accepted work cannot finish on a node that has withdrawn, so it gets only a moment.
+_WITHDRAWAL_STEP_S, _WITHDRAWAL_S_MAX = 0.1, 0.5
 SHUTDOWN = "the node is shutting down"
 
 
@@ -50,6 +53,7 @@ class ServerParts:
     running_clock: Timers = field(default_factory=asyncio.get_running_loop)
     input: NodeInput = field(default_factory=NodeInput)
     warnings: NodeWarnings = field(default_factory=NodeWarnings)
+    withdrawal: Withdrawal = field(default_factory=Withdrawal)
     sending: SendingBudget = field(init=False)
 
     def __post_init__(self) -> None:
@@ -73,6 +77,8 @@ class ServedConnection(Protocol):
     activity: ClientActivity
 
     def end_in_order(self, why: str, within_s: float) -> None: ...
+
+    def disconnect(self) -> None: ...
 
     def terminate(self) -> None: ...
 
@@ -109,6 +115,7 @@ class ProtocolServer:
         self.connections: dict[ServedConnection, None] = {}
         self.is_stopping = False
         self._error_log = LogThrottle()
+        node.withdrawal.watch(self._follow_withdrawal)
 
     def new_connection(self) -> asyncio.Protocol:
         raise NotImplementedError
@@ -134,6 +141,12 @@ class ProtocolServer:
         for connection in list(self.connections):
             connection.end_in_order(SHUTDOWN, within_s)
 
+    def _follow_withdrawal(self) -> None:
+        if self.node.withdrawal.is_active and (connections := list(self.connections)):
+            for connection in connections:
+                connection.end_in_order(DISK_HANGS, _WITHDRAWAL_STEP_S)
+            self.tasks.start(_disconnect_after(connections, _WITHDRAWAL_S_MAX), name="withdrawal")
+
     async def stop_serving(self, *, grace_s: float) -> None:
         self.shut_down(grace_s / 4)  # A connection may close in several steps.
         await _wait_for(self.connections, grace_s)
@@ -153,6 +166,13 @@ class ProtocolServer:
     def log_level(self) -> int:
         """Returns the level for an error of a client. Most are hidden, as clients can flood."""
         return logging.INFO if self._error_log.allows_line() else logging.DEBUG
+
+
+async def _disconnect_after(connections: list[ServedConnection], timeout_s: float) -> None:
+    await _wait_for(connections, timeout_s)
+    for connection in connections:
+        if not connection.closed.done():
+            connection.disconnect()
 
 
 async def _wait_for(connections: Iterable[ServedConnection], timeout_s: float | None) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from cluster.api import DISK_HANGS, Withdrawal
 from node.base.counters import NodeCounters
 from node.base.rpc.backup_methods import IMPORT_INSTANCES, IMPORT_PARTITION
 from node.base.rpc.call import Handler
@@ -43,6 +44,7 @@ class GrpcAdapter:
         self._calls_max = calls_max
         self._calls_begun = 0
         self.cluster_id = ""  # as GetMetadata reports it; set before the server starts
+        self.withdrawal = Withdrawal()  # the same
         # This raises CallFailed for a call whose connection is beyond the limit of the port.
         self.admit_connection: Callable[[GrpcCall], Awaitable[None]] | None = None
 
@@ -173,6 +175,8 @@ class GrpcAdapter:
         """Counts and checks a call. The caller must decrement `calls_now`, even if this raises."""
         self._calls_begun += 1
         self._counters.calls_now += 1
+        if self.withdrawal.is_active:
+            raise RequestRefused("NODE_DRAINING", f"{DISK_HANGS}; use another node")
         # Rejects a call that is addressed to another cluster. The header is optional.
         for name, expected in context.invocation_metadata() or ():
             if name == CLUSTER_ID_HEADER and expected and expected != self.cluster_id:

@@ -108,6 +108,11 @@ class GrpcConnections:
         async for _ in every(_SWEEP_EVERY_S):
             await self.sweep()
 
+    async def disconnect_all(self) -> None:
+        await self.sweep()  # It finds the sockets.
+        for peer in list(self._clients):
+            self.sockets.disconnect(peer)
+
     async def sweep(self) -> None:
         begun_before = self._sweeps_begun
         async with self._sweeping:

@@ -83,6 +83,8 @@ class GrpcServer:
             self._adapter.admit_connection = direct.admit
             tasks.start(direct.run(), name="gRPC limit")
         self._adapter.cluster_id = node.cluster_id()
+        self._adapter.withdrawal = node.withdrawal
+        node.withdrawal.watch(partial(self._follow_withdrawal, clients, tasks))
         handlers = grpc_handlers(node.api, origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._adapter.generic_handlers(handlers))
         add_services(server)
@@ -92,6 +94,11 @@ class GrpcServer:
                     await self._listen(server, endpoint)
         await server.start()
         self._server = server
+
+    def _follow_withdrawal(self, clients: GrpcConnections, tasks: TaskGroup) -> None:
+        """Ends the calls in progress, which would wait for the disk or for a peer."""
+        if self._node.withdrawal.is_active and self._server is not None:
+            tasks.start(clients.disconnect_all(), name="gRPC withdrawal")
 
     async def _listen(self, server: grpc.aio.Server, endpoint: str) -> None:
         if self._relay is None:
@@ -109,6 +116,7 @@ class GrpcServer:
             self._relay.stop_listening()
         if self._server is not None:
             await self._server.stop(grace_s or None)
+            self._server = None
         if self._relay is not None:
             await self._relay.close(grace_s=grace_s)
         self._resources.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from cluster.api import DISK_HANGS
 from node.base.background.timing import wait_until
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import Slots
@@ -70,8 +71,19 @@ class HttpServer:
         self.budget = TransferBudget()
         self.slots = Slots("connections_max", port.connections_max)
         self.active = ActiveRequests()
-        self.is_draining = False
+        self._is_stopping = False
         self._is_refusing = False
+        node.withdrawal.watch(self._follow_withdrawal)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether each connection closes after its next response."""
+        return self._is_stopping or self.node.withdrawal.is_active
+
+    def _follow_withdrawal(self) -> None:
+        """Ends the requests in progress, which would wait for the disk or for a peer."""
+        if self.node.withdrawal.is_active:
+            self.listener.abort_all()
 
     def new_connection(self) -> asyncio.Protocol:
         raise NotImplementedError
@@ -90,6 +102,8 @@ class HttpServer:
         node = self.node
         if self._is_refusing:
             raise RequestRefused("NODE_DRAINING", "the node is shutting down; use another one")
+        if node.withdrawal.is_active:
+            raise RequestRefused("NODE_DRAINING", f"{DISK_HANGS}; use another node")
         if wanted_cluster_id and wanted_cluster_id != node.cluster_id():
             raise RequestRefused("WRONG_CLUSTER", f"this node is of cluster {node.cluster_id()}")
         if node.counters.calls_now > node.config.calls_max:
@@ -103,7 +117,7 @@ class HttpServer:
 
     def start_draining(self) -> None:
         """Closes each connection after its next response."""
-        self.is_draining = True
+        self._is_stopping = True
 
     async def stop_serving(self, *, grace_s: float) -> None:
         """Rejects further API requests, and waits for those that were accepted."""

@@ -1,13 +1,15 @@
 """Serves gRPC health checks and reflection.
 
 The empty service name is SERVING while the process runs. The named services are SERVING while the
-node knows the controller's leader, receives catalog updates and is not draining. `/readyz` guides
-rolling restarts, so it also waits until the node's replicas have caught up.
+node knows the controller's leader, receives catalog updates, is not draining and has not withdrawn
+because of its disk. `/readyz` guides rolling restarts, so it also waits until the node's replicas
+have caught up.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 import grpc.aio
@@ -64,6 +66,9 @@ class Health:
         while True:
             leader = cluster.leader_of(CONTROLLER_GROUP_ID)
             is_healthy = leader is not None and cluster.follows_controller
+            if cluster.disk.withdrawal.is_active:
+                is_healthy = False
+                healthy_at = -math.inf  # Its replicas fall behind, however soon it returns.
             if is_healthy and delay_s:
                 await self._set_ready(False)
                 await asyncio.sleep(delay_s)

@@ -1,13 +1,12 @@
-"""Monitors the free space and the flush latency of the node's disk.
+"""Monitors the free space of the node's disk.
 
 A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
 transfers its leaderships, and accepts only dead letters and the appends of small partitions.
 It still serves reads and follows, so that no group loses its quorum, and it accepts all appends
 again when space returns.
 
-A node whose flushes stay slow also transfers its leaderships: it is adequate as a follower, but as
-a leader it would delay every request. While either condition lasts, the node asks its peers to give
-it no leaderships. It also reports a full disk, so that they rely on it less.
+While its disk is full, the node asks its peers to give it no leaderships, and to rely on it less.
+cluster/disk_health.py handles a disk that is slow or hangs.
 """
 
 from __future__ import annotations
@@ -28,12 +27,8 @@ from node.store.storage.set_aside import SetAsideData
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 0.1  # Within a second, a fast disk could fill the remaining space.
-_SLOW_COOLDOWN_S = 60.0  # Leadership is avoided for this long after the last slow flush.
 _HANDOVER_INTERVAL_S = 5.0  # A full node can win an election, and its peers can regain space.
 _HYSTERESIS = 1.1  # A full disk recovers at this multiple of the minimum free space.
-_STALL_S = 5.0  # A flush that runs longer is logged as an error.
-# The mean must stay slow for this many flushes, because one long stall does not predict the next.
-_SLOW_FLUSHES_MIN = 5
 
 
 class DiskRoom(Protocol):
@@ -58,12 +53,6 @@ class Disk(Protocol):
 
     def disk_free_bytes(self) -> int: ...
     def disk_total_bytes(self) -> int: ...
-    def flush_mean_ms(self) -> tuple[int, float]:
-        """Returns the number of flushes so far, and the moving average of their duration."""
-
-    def flush_running_s(self) -> float:
-        """Returns the age of the running flush, or 0 if there is none."""
-
     def restore_ballast(self) -> bool:
         """Reserves again the space that a node needs to start on a full disk."""
 
@@ -75,7 +64,6 @@ class DiskWatch:
     _disk: Disk
     _: KW_ONLY
     disk_free_bytes_min: int
-    flush_slow_ms: int
     hand_over: Callable[[], Awaitable[None]]
     set_avoids_leadership: Callable[[bool], None]
     set_disk_full: Callable[[bool, int], None]
@@ -84,9 +72,6 @@ class DiskWatch:
     encryption: Encryption | None = None
 
     def __post_init__(self) -> None:
-        self._flushes_before_slow = 0  # the flush count before the current sequence of slow ones
-        self._slow_until = 0.0
-        self._is_stalled = False
         self._handover_at = 0.0
         self._forecast = DiskForecast()
         self.full = False
@@ -104,11 +89,10 @@ class DiskWatch:
         return self._forecast.time_to_fill_ms(self.free_bytes - self.disk_free_bytes_min)
 
     async def run(self) -> None:
-        """Polls in separate tasks, because the disk can fill or stall during a handover."""
+        """Polls in separate tasks, because the disk can fill during a handover."""
         async with TaskGroup("disk watch") as tasks:
             tasks.start(_poll(self.check_space), name="room")
             tasks.start(_poll(self.hand_over_if_full), name="handover")
-            tasks.start(_poll(self.check_latency), name="speed")
 
     async def check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
@@ -127,6 +111,7 @@ class DiskWatch:
         elif self.full and unclaimed_bytes >= self.disk_free_bytes_min * _HYSTERESIS:
             self.full = False
             self.set_disk_full(False, 0)
+            self.set_avoids_leadership(False)
             logger.warning(
                 "the disk has %d bytes free again: this node takes records", self.free_bytes
             )
@@ -139,41 +124,6 @@ class DiskWatch:
         if self.full and now() >= self._handover_at:
             await self.hand_over()
             self._handover_at = now() + _HANDOVER_INTERVAL_S
-
-    async def check_latency(self) -> None:
-        """Hands over the leaderships after a sequence of slow flushes, and then avoids leadership
-        until the cooldown ends. Each further slow flush restarts the cooldown."""
-        self._log_stall()
-        flushes, mean_ms = self._disk.flush_mean_ms()
-        now = asyncio.get_running_loop().time()
-        has_slow_flush = mean_ms >= self.flush_slow_ms and flushes > self._flushes_before_slow
-        if self._is_slow() and has_slow_flush:
-            self._slow_until = now + _SLOW_COOLDOWN_S
-        self.set_avoids_leadership(self.full or self._is_slow())
-        if mean_ms < self.flush_slow_ms or self._is_slow():
-            self._flushes_before_slow = flushes
-        if flushes - self._flushes_before_slow < _SLOW_FLUSHES_MIN:
-            return
-        self._slow_until = now + _SLOW_COOLDOWN_S
-        self.set_avoids_leadership(True)
-        logger.warning("the disk takes %.0f ms to flush: leaderships are handed over", mean_ms)
-        await self.hand_over()
-
-    def _log_stall(self) -> None:
-        running_s = self._disk.flush_running_s()
-        was_stalled = self._is_stalled
-        self._is_stalled = running_s > _STALL_S
-        if self._is_stalled and not was_stalled:
-            text = (
-                "the disk has not finished a flush for %.0f s: this node stores nothing until then"
-            )
-            logger.error(text, running_s)
-        elif was_stalled and not self._is_stalled:
-            logger.warning("the disk flushes again")
-
-    def _is_slow(self) -> bool:
-        """Returns whether the disk was found slow within the cooldown period."""
-        return asyncio.get_running_loop().time() < self._slow_until
 
 
 async def _poll(check: Callable[[], Awaitable[None]]) -> None:

@@ -36,7 +36,6 @@ from node.base.system_calls import flush_data
 _log = logging.getLogger(__name__)
 
 _MARK_SYNC_INTERVAL_S = 1.0
-_FLUSH_EMA_WEIGHT = 0.1
 _CLOSE_TIMEOUT_S = 30.0
 
 # Runs a named I/O operation and returns its error, if any. After the first error it runs nothing,
@@ -53,16 +52,15 @@ _LEGACY_SLOT_OFFSET = 2048  # of the second slot in the legacy layout, which is 
 
 @dataclass(slots=True)
 class FlushStatistics:
-    """Measures the flushes that `sync` waited for. `mean_ms` averages about the last ten."""
+    """Measures the flushes that `sync` waited for."""
 
     count: int = 0
-    mean_ms: float = 0.0
+    last_ms: float = 0.0
     seconds: Histogram = field(default_factory=lambda: Histogram(FLUSH_BOUNDS))
 
     def add(self, seconds: float) -> None:
         self.seconds.observe(seconds)
-        ms = seconds * 1000
-        self.mean_ms += (ms - self.mean_ms) * (_FLUSH_EMA_WEIGHT if self.count else 1.0)
+        self.last_ms = seconds * 1000
         self.count += 1
 
 

@@ -305,6 +305,9 @@ class RocksEngine:
         self._write_open_batch()
         self._flusher.start_sync(self.commit_number, done)
 
+    def last_flush_ms(self) -> float:
+        return self.flushes.last_ms
+
     @property
     def pressure(self) -> float:
         """Reaches 1.0 at half the backlog at which RocksDB stalls. It is cached for 50 ms."""

@@ -74,6 +74,7 @@ class SealedEngine(_Reader):
         # These operations involve no values, so they go straight to the inner engine.
         self.sync = inner.sync
         self.start_sync = inner.start_sync
+        self.last_flush_ms = inner.last_flush_ms
         self.compact_range = inner.compact_range
         self.compaction_bytes = inner.compaction_bytes
         self.blob_files = inner.blob_files

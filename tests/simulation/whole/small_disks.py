@@ -31,7 +31,6 @@ class SmallDisk:
         watch = DiskWatch(
             self,
             disk_free_bytes_min=FREE_BYTES_MIN,
-            flush_slow_ms=1_000,
             hand_over=partial(broker.hand_over_leaderships, within_s=5.0),
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
@@ -51,12 +50,6 @@ class SmallDisk:
 
     def disk_total_bytes(self):
         return self._total_bytes
-
-    def flush_mean_ms(self):
-        return 0, 0.0
-
-    def flush_running_s(self):
-        return 0.0
 
     def restore_ballast(self):
         return True

@@ -1,0 +1,230 @@
+"""Makes a node whose disk hangs behave like one that is down, and one with a slow disk not lead.
+
+A node with a hanging disk still answers, so the others would keep waiting for it. It therefore
+repeats what they see of a frozen process, in the same two steps:
+
+    WORKING --> HANGING     Its heartbeats tell the peers to count it as down. They elect leaders.
+    HANGING --> WITHDRAWN   It closes its connections to peers and clients, and refuses new ones.
+
+The first step costs no more than an election, so a single long flush disconnects nobody. The node
+returns when a flush is quick again.
+
+No duration alone shows that a disk is at fault, because a shared volume or a heavy load delays all
+nodes, and nothing is gained if they all withdraw. Heartbeats therefore carry each node's flush
+time, and a node acts only while a majority of the machines is much faster. An idle node has no
+current flush time, so both sides of such a difference make empty flushes while it lasts.
+
+A lack of CPU must not look like a bad disk. A running flush is timed in ticks, which a starved
+process does not get, and a finished one by the thread that has made it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from enum import Enum, auto
+from statistics import median_low
+
+from cluster.host_options import HostOptions
+from cluster.load import LoadMeter
+from cluster.peers import Peers
+
+logger = logging.getLogger(__name__)
+
+DISK_HANGS = "the node's disk hangs"  # the reason that a withdrawn node gives to peers and clients
+
+_SLOWER_FACTOR = 5
+_RECENT_FLUSHES = 9
+_PROBE_TICKS = 5
+_STALL_MS = 5_000  # A longer flush is reported even if the other disks are no better.
+_SLOW_AFTER_MS = 10_000
+_RECOVERY_MS = 30_000
+_RELAPSE_WEIGHT = 3  # A disk does not recover while it is slow for a quarter of the time.
+_REPEATED_HANG_MS = 60_000
+# These count election timeouts. Peers close their connections to a frozen node after four.
+_HANGING_AFTER, _WITHDRAWN_AFTER = 2, 5
+
+
+class _State(Enum):
+    WORKING = auto()
+    HANGING = auto()
+    WITHDRAWN = auto()
+
+
+class Withdrawal:
+    """Tells the owners of connections whether the node has withdrawn, and must have none."""
+
+    def __init__(self) -> None:
+        self.is_active = False
+        self._watchers: list[Callable[[], None]] = []
+
+    def watch(self, changed: Callable[[], None]) -> None:
+        """Calls `changed` after each change of `is_active`."""
+        self._watchers.append(changed)
+
+    def set(self, is_active: bool) -> None:
+        if is_active != self.is_active:
+            self.is_active = is_active
+            for changed in self._watchers:
+                changed()
+
+
+class DiskHealth:
+    """Judges this node's disk by the flushes that the host reports.
+
+    `slow` is set while the node should lead nothing. `changed` is called when that or `hangs` has
+    changed.
+    """
+
+    def __init__(
+        self, peers: Peers, load: LoadMeter, options: HostOptions, changed: Callable[[], None]
+    ) -> None:
+        self.withdrawal = Withdrawal()
+        self.slow = asyncio.Event()
+        self._peers = peers
+        self._load = load
+        self._changed = changed
+        self._tick_ms = options.tick_ms
+        self._slow_ms_min = options.flush_slow_ms
+        self._election_ms = options.peer_silence_ticks * options.tick_ms
+        self._state = _State.WORKING
+        self._time = asyncio.get_running_loop().time
+        self._now_ms = 0  # counted in ticks, like all times here that end in `_ms`
+        self._began_at_ms = 0  # of the latest flush
+        self._flushing_since: float | None = None  # the event loop's time
+        self._recent_ms = deque([0.0], maxlen=_RECENT_FLUSHES)
+        self._last_wait_ms = 0  # for the latest flush that has ended
+        self._behind_ms = 0  # for how long the peers have been much faster than an overdue flush
+        self._hang_ended_at_ms = -_REPEATED_HANG_MS
+        self._slowness_ms = 0  # rises while the disk is much slower, and falls otherwise
+
+    @property
+    def hangs(self) -> bool:
+        return self._state is not _State.WORKING
+
+    @property
+    def flush_ms(self) -> int:
+        """The flush time that heartbeats report: the usual one, or the age of a longer flush.
+
+        That age is not counted in ticks, or a starved node would look faster than it is.
+        """
+        age_s = 0.0 if self._flushing_since is None else self._time() - self._flushing_since
+        return max(self._usual_ms(), round(1000 * age_s))
+
+    @property
+    def wants_flush(self) -> bool:
+        """Whether an idle node should flush now, only to measure it."""
+        if self._now_ms - self._began_at_ms < _PROBE_TICKS * self._tick_ms:
+            return False
+        all_ms = [self._usual_ms(), *self._peers.flush_times_ms()]
+        return self.hangs or self._is_much_slower(max(all_ms), min(all_ms))
+
+    def warnings(self) -> Iterator[str]:
+        """Yields what `cluster health` says about this disk. Each text continues "node N: "."""
+        if self._running_ms() >= _STALL_MS:
+            yield f"its disk has not finished a flush for {self._running_ms() // 1000} s"
+        elif self.slow.is_set():
+            yield (
+                "its disk has been much slower than those of the other nodes, so it leads only what"
+                f" they cannot. A flush now takes {self._usual_ms()} ms"
+            )
+
+    def flush_began(self) -> None:
+        self._flushing_since = self._time()
+        self._began_at_ms = self._now_ms
+
+    def flush_ended(self, duration_ms: float) -> None:
+        self._last_wait_ms = self._running_ms()
+        self._flushing_since = None
+        if self._last_wait_ms >= _STALL_MS:
+            logger.warning("the disk flushes again")
+        self._recent_ms.append(duration_ms)
+        if not self.hangs or self._last_wait_ms < _HANGING_AFTER * self._election_ms:
+            self._behind_ms = 0
+            self._enter(_State.WORKING)
+
+    def tick(self) -> None:
+        self._now_ms += self._tick_ms
+        if _STALL_MS <= self._running_ms() < _STALL_MS + self._tick_ms:
+            text = "the disk has not finished a flush for %d s: this node stores nothing until then"
+            logger.error(text, _STALL_MS // 1000)
+        self._check_hang()
+        self._check_slowness()
+
+    def _check_hang(self) -> None:
+        if self._state is _State.WITHDRAWN:
+            return  # It hears no peers.
+        wait_ms = max(self._running_ms(), self._last_wait_ms if self.hangs else 0)
+        if wait_ms < self._election_ms or not self._is_outpaced(wait_ms):
+            self._behind_ms = 0
+            self._enter(_State.WORKING)
+            return
+        # When a stall of all disks ends, one of them is the last. That must not count in full.
+        counted_ms = self._election_ms + self._behind_ms
+        self._behind_ms += self._tick_ms
+        if counted_ms >= _WITHDRAWN_AFTER * self._election_ms:
+            self._enter(_State.WITHDRAWN)
+        elif counted_ms >= _HANGING_AFTER * self._election_ms:
+            self._enter(_State.HANGING)
+
+    def _enter(self, state: _State) -> None:
+        if state is self._state:
+            return
+        self._state = state
+        if state is _State.HANGING:
+            logger.warning("the disk hangs: the other nodes count this one as down")
+        elif state is _State.WITHDRAWN:
+            logger.error("the disk still hangs: this node refuses clients and peers until it works")
+        else:
+            logger.warning("this node no longer counts as down because of its disk")
+            self._note_end_of_hang()
+        self.withdrawal.set(state is _State.WITHDRAWN)
+        self._changed()
+
+    def _note_end_of_hang(self) -> None:
+        """A disk that hangs again and again would lose and regain its leaderships each time."""
+        if self._now_ms - self._hang_ended_at_ms < _REPEATED_HANG_MS:
+            self._become_slow()
+        self._hang_ended_at_ms = self._now_ms
+
+    def _check_slowness(self) -> None:
+        if self.hangs:
+            return
+        if not self._is_outpaced(self._usual_ms()):
+            self._slowness_ms = max(0, self._slowness_ms - self._tick_ms)
+        elif self.slow.is_set():
+            risen_ms = self._slowness_ms + _RELAPSE_WEIGHT * self._tick_ms
+            self._slowness_ms = min(risen_ms, _RECOVERY_MS)
+        elif not self._load.current.is_short_of_cpu:  # The flushing thread then waits for a core.
+            self._slowness_ms += self._tick_ms
+            if self._slowness_ms >= _SLOW_AFTER_MS:
+                self._become_slow()
+        if self.slow.is_set() and not self._slowness_ms:
+            logger.warning("the disk keeps up with the others again: this node takes leaderships")
+            self.slow.clear()
+            self._changed()
+
+    def _become_slow(self) -> None:
+        self._slowness_ms = _RECOVERY_MS
+        if not self.slow.is_set():
+            logger.warning("the disk is much slower than the others: leaderships are handed over")
+            self.slow.set()
+            self._changed()
+
+    def _usual_ms(self) -> int:
+        return round(median_low(self._recent_ms))
+
+    def _running_ms(self) -> int:
+        return 0 if self._flushing_since is None else self._now_ms - self._began_at_ms
+
+    def _is_outpaced(self, own_ms: int) -> bool:
+        """Returns whether enough machines for a majority flush much faster than this."""
+        if own_ms < self._slow_ms_min:
+            return False
+        others_ms = self._peers.majority_flush_ms()
+        return others_ms is not None and self._is_much_slower(own_ms, others_ms)
+
+    def _is_much_slower(self, one_ms: int, other_ms: int) -> bool:
+        return one_ms >= max(self._slow_ms_min, _SLOWER_FACTOR * other_ms)
