@@ -574,9 +574,9 @@ class Cluster:
 
     def keeps_up(self, group: Group) -> bool:
         """Returns whether the group has a leader, and the local replica has accepted everything
-        sent to it and needs no checkpoint."""
+        sent to it, can store it and needs no checkpoint."""
         has_all = group.refused_index <= group.last_index and group.core.install is None
-        return has_all and self.leader_of(group.group_id) is not None
+        return has_all and not self.disk.is_overdue and self.leader_of(group.group_id) is not None
 
     def silence_ms(self, node_id: int) -> int:
         """Returns how long the node has been silent, or 0 for this node and unknown ones."""

@@ -105,6 +105,11 @@ class DiskHealth:
         return self._state is not _State.WORKING
 
     @property
+    def is_overdue(self) -> bool:
+        """Whether the running flush takes as long as a hanging one, whatever other disks do."""
+        return self._running_ms() >= _HANGING_AFTER * self._election_ms
+
+    @property
     def flush_ms(self) -> int:
         """The flush time that heartbeats report: the usual one, or the age of a longer flush.
 
@@ -136,12 +141,13 @@ class DiskHealth:
         self._began_at_ms = self._now_ms
 
     def flush_ended(self, duration_ms: float) -> None:
+        was_overdue = self.is_overdue
         self._last_wait_ms = self._running_ms()
         self._flushing_since = None
         if self._last_wait_ms >= _STALL_MS:
             logger.warning("the disk flushes again")
         self._recent_ms.append(duration_ms)
-        if not self.hangs or self._last_wait_ms < _HANGING_AFTER * self._election_ms:
+        if not (self.hangs and was_overdue):
             self._behind_ms = 0
             self._enter(_State.WORKING)
 

@@ -89,16 +89,23 @@ class SessionHeartbeats:
         if self._is_linked(served):
             return False
         self.settling.relay_heartbeat(served.group_id, self.consumer, silent_ms)
-        self._leave_silent_leader(served)
+        self._leave_replaced_leader(served)
         return True
 
-    def _leave_silent_leader(self, served: ServedPartition) -> None:
-        """Ends the link to a replaced leader that is silent, and so cannot detach the consumer."""
+    def _leave_replaced_leader(self, served: ServedPartition) -> None:
+        """Ends the link to a replaced leader that has not detached the consumer.
+
+        One that still answers has until the next heartbeat to do so, because the link may serve
+        other partitions too.
+        """
         former = served.leadership
         current = self.router.leadership(served.group_id)
         if not (former and current):
             return
         former_node, _ = former
         current_node, _ = current
-        if former_node != current_node and not self.router.reaches(former_node):
+        if former_node == current_node:
+            return
+        if served.replaced == former or not self.router.reaches(former_node):
             self.links[former_node].task.cancel()
+        served.replaced = former

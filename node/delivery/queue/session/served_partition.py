@@ -18,6 +18,7 @@ class ServedPartition:
     leadership: Leadership | None = None  # where it is attached
     was_attached: bool = False
     is_answered: bool = False  # That leader has responded.
+    replaced: Leadership | None = None  # the latest one that it kept although another node led
     is_error_reported: bool = False
     silent_retries: int = 0
     presence: own.PresenceResult | None = None  # the last answer

@@ -58,7 +58,7 @@ def prepare_required(world, random):
     world.disturb = day.play
 
 
-class _Surroundings:
+class Surroundings:
     """Implements `jepsen.clients.bystanders.BystanderSurroundings`."""
 
     def __init__(self, world, random):
@@ -101,7 +101,7 @@ class _Day:
         self._world = world
         self._cluster = world.cluster
         self._random = random
-        self._around = _Surroundings(world, world.fork_random())
+        self._around = Surroundings(world, world.fork_random())
         self._values = itertools.count()
         self._restarts = 0
         self._are_all_running = True

@@ -74,7 +74,7 @@ class Kafka(Link):
         try:
             return await call(socket)
         except ConnectionError:
-            if node.kafka is server:
+            if node.kafka is server and not server.node.withdrawal.is_active:
                 raise Refused(f"node {node.node_id} closed a connection") from None
             raise _Retriable from None
 

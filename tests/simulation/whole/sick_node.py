@@ -1,0 +1,141 @@
+"""Makes one machine sick, while bystanders of every protocol use the others."""
+
+import asyncio
+import itertools
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+
+from cluster.tasks import TaskGroup
+from jepsen.checkers.bystanders import BystanderChecker
+from jepsen.checkers.findings import Findings
+from jepsen.clients.bystanders import QueueUsers
+from tests.simulation.whole.features.ordinary_day import LINKS, Surroundings
+from tests.simulation.whole.ledger import now
+
+_PUBLISH_PAUSE_S = 0.15
+_DECLARE_PAUSE_S = 1.0
+_RETURN_S_MAX = 70.0  # This outlasts every default lease.
+
+
+class _HealthyNodes(Surroundings):
+    def __init__(self, world, random, sick):
+        super().__init__(world, random)
+        self.checker = BystanderChecker()
+        self._sick = sick
+
+    @property
+    def node_ids(self):
+        sick_ids = {worker.node_id for worker in self._sick.workers}
+        return [node_id for node_id in super().node_ids if node_id not in sick_ids]
+
+
+class Bystanders:
+    """Has a publisher, a consumer and a declarer for each protocol, none of them on `sick`.
+
+    Kafka's clients and the Python client also connect to the leaders, wherever those are.
+    """
+
+    def __init__(self, world, random, sick):
+        self._world = world
+        self._around = around = _HealthyNodes(world, random, sick)
+        values = itertools.count()
+        self._queues = [
+            QueueUsers(name, self._link_type(name), around, world.fork_random(), values)
+            for name in LINKS
+        ]
+
+    @property
+    def longest_waits_s(self):
+        """Has the time for each protocol and request, and for "delivery"."""
+        return self._around.checker.longest_waits_s
+
+    def _link_type(self, protocol):
+        options = {"new_client": self._world.connect} if protocol == "native" else {}
+        return partial(LINKS[protocol], self._world.cluster, **options)
+
+    async def create_queues(self):
+        await asyncio.gather(*(queue.create() for queue in self._queues))
+
+    @asynccontextmanager
+    async def working(self):
+        """Ends when every request has been answered, and the consumers have caught up."""
+        around = self._around
+        async with TaskGroup("consumers") as consumers:
+            async with TaskGroup("clients") as tasks:
+                for queue in self._queues:
+                    consumers.start(queue.consume(), name=queue.name)
+                    tasks.start(queue.publish(partial(around.pause, _PUBLISH_PAUSE_S)), name="send")
+                    tasks.start(queue.declare(partial(around.pause, _DECLARE_PAUSE_S)), name="add")
+                yield
+                around.is_over = True
+            deadline = now() + _RETURN_S_MAX
+            while not around.checker.is_drained and now() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            consumers.cancel()
+        for queue in self._queues:
+            await queue.close()
+
+    def losses(self):
+        """A request may fail while a node does, but a confirmed message must arrive."""
+        findings = Findings()
+        self._around.checker.finish(findings)
+        return [one.text for one in findings.examples if one.kind == "lost"]
+
+
+async def move_leaders(cluster, *, away_from):
+    """Lasts until the next round of leader balancing."""
+    brokers = [worker.broker for machine in away_from for worker in machine.workers]
+    for broker in brokers:
+        broker.cluster.set_avoids_leadership(True)
+    await asyncio.sleep(0.01)
+    await asyncio.gather(*(broker.hand_over_leaderships(within_s=2.0) for broker in brokers))
+    for broker in brokers:
+        broker.cluster.set_avoids_leadership(False)
+    await asyncio.sleep(0.01)
+
+
+@contextmanager
+def hanging_flushes(_cluster, machine):
+    engines = [worker.engine for worker in machine.workers]
+    for engine in engines:
+        engine.hang()
+    try:
+        yield
+    finally:
+        for engine in engines:
+            engine.recover()
+
+
+@contextmanager
+def blocked_writes(cluster, machine):
+    """Blocks the engine's threads, so that its memtables fill up as well."""
+    engines = [worker.engine for worker in machine.workers]
+    with hanging_flushes(cluster, machine):
+        for engine in engines:
+            engine.pressure = 1.0
+        yield
+        for engine in engines:
+            engine.pressure = 0.0
+
+
+@contextmanager
+def blocked_event_loop(cluster, machine):
+    """Stands for a write that blocks the event loop, and for any other frozen process.
+
+    All nodes share one loop here, so the machine only stores nothing and is silent to its peers.
+    """
+    sick_ids = [worker.node_id for worker in machine.workers]
+    with hanging_flushes(cluster, machine):
+        cluster.network.partition(sick_ids, [n for n in cluster.nodes if n not in sick_ids])
+        yield
+        cluster.network.heal()
+
+
+@contextmanager
+def slow_flushes(_cluster, machine, delay_s=0.2):
+    engines = [worker.engine for worker in machine.workers]
+    for engine in engines:
+        engine.slower_s = delay_s
+    yield
+    for engine in engines:
+        engine.recover()

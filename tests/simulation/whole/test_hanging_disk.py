@@ -1,0 +1,59 @@
+"""Compares what a hanging disk and a frozen node cost the clients of the other nodes."""
+
+import asyncio
+from functools import cache
+
+import pytest
+
+from tests.simulation.loop import run_simulation
+from tests.simulation.whole import sick_node
+from tests.simulation.whole.environment import WholeCluster, repeatable_process
+from tests.simulation.whole.features.ordinary_day import LINKS
+from tests.simulation.whole.ledger import WholeLedger
+from tests.simulation.whole.ordinary_day import ports
+from tests.simulation.whole.world import World
+from tests.tiers import tiered
+
+FAULT_S = 8.0
+
+
+@cache
+def longest_waits_s(fault, role, workers, seed):
+    async def scenario(random):
+        cluster = WholeCluster(random, nodes=3)
+        cluster.workers = workers
+        ports.install(cluster, patch)
+        world = World(cluster, WholeLedger(None), random, has_faults=True)
+        try:
+            await cluster.start()
+            *healthy, sick = cluster.machines.values()
+            bystanders = sick_node.Bystanders(world, random, sick)
+            await bystanders.create_queues()
+            async with bystanders.working():
+                await asyncio.sleep(1.5)
+                away_from = healthy if role == "leader" else [sick]
+                await sick_node.move_leaders(cluster, away_from=away_from)
+                await asyncio.sleep(0.5)
+                with fault(cluster, sick):
+                    await asyncio.sleep(FAULT_S)
+            assert not bystanders.losses()
+            return bystanders.longest_waits_s
+        finally:
+            await cluster.close()
+
+    with repeatable_process(seed) as patch:
+        return run_simulation(scenario, seed)
+
+
+@pytest.mark.parametrize("protocol", LINKS)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(("workers", "seed"), tiered([(1, 0), (2, 1), (1, 2)], quick=0, longer=1))
+def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
+    protocol, role, workers, seed
+):
+    frozen = longest_waits_s(sick_node.blocked_event_loop, role, workers, seed)[protocol]
+    hanging = longest_waits_s(sick_node.hanging_flushes, role, workers, seed)[protocol]
+    assert {"publish", "delivery", "acknowledge", "declare"} <= set(hanging)
+    assert max(hanging.values()) < FAULT_S - 2
+    for request, wait_s in hanging.items():
+        assert wait_s <= frozen[request] + 1.0, request
