@@ -504,6 +504,10 @@ class Cluster:
         """Returns whether the node has been heard from recently. This node is always alive."""
         return self.host.node_alive(node_id)
 
+    def watch_absences(self, absent: Callable[[], None]) -> None:
+        """Calls `absent` when a node goes down, or is added before it has been heard."""
+        self.host.peers.watch_absences(absent)
+
     def has_room(self, node_id: int) -> bool:
         """Returns whether the node is alive and its disk is not full."""
         return self.host.peers.has_room(node_id)

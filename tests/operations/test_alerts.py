@@ -138,6 +138,13 @@ CASES = {
         61, [("quorumq_disk_free_bytes", NODE, "1000-1x200", "2000-1x200")]
     ),
     "QuorumqDiskHangs": gauge("quorumq_flush_running_seconds", 1, 90, 4, "1m 30s"),
+    "QuorumqDiskLagsBehind": AlertCase(
+        3,
+        [
+            ("quorumq_disk_slow", NODE, "1x200", "0x200"),
+            ("quorumq_disk_hangs", NODE, "0x200", "0x200"),
+        ],
+    ),
     "QuorumqSlowDisk": AlertCase(
         6,
         [

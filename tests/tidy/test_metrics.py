@@ -53,6 +53,7 @@ def families() -> list[Metric]:
             clock_ahead_ms=lambda: 0,
             time=SimpleNamespace(jump_ms=0, may_be_downtime=False, now_ms=int, confirmed_ms=int),
             groups=lambda: (group,),
+            disk=SimpleNamespace(slow=asyncio.Event(), hangs=False),
             host=SimpleNamespace(transfers=Transfers()),
         ),
         catalog=TopicCatalog(),

@@ -21,6 +21,7 @@ from node.store.metadata.partition_router import PartitionRouter
 from node.v1 import liveness_pb2 as pb
 
 HEARTBEAT_S = 1.0
+_FAILOVER_PAUSE_S = 0.1  # Each pass visits all sessions, and elections come in waves.
 _KEYS_MAX = 5_000  # in one message
 _SESSIONS_PER_TURN = 200
 
@@ -33,11 +34,13 @@ class SessionLiveness:
 
     `find_keys` returns None if the session has to fall back. Its result is kept in `keys` until a
     leader or the catalog changes, a leader does not confirm it, or the session resets it.
+    `follow_failovers` is called soon after a leader that is down may have been replaced.
     """
 
     find_keys: Callable[[], TimeoutKeys | None]
     fall_back: Callable[[], None]
     heard_at: float | None  # running time; None if the consumer is this node itself
+    follow_failovers: Callable[[], None] = lambda: None
     keys: TimeoutKeys | None = None
     has_ended: bool = False
     fallback_round: int = 0  # limits it to one fallback per round, however many leaders it has
@@ -74,7 +77,10 @@ class NodeHeartbeats:
         self._round = 0
         self._now = router.running_clock.time
         router.watch_leaders(self._leader_changed)
+        self._has_failover = asyncio.Event()
+        router.failovers.watch(self._has_failover.set)
         tasks.start(self._run(), name="consumer heartbeats")
+        tasks.start(self._follow_failovers(), name="consumer failovers")
 
     def add(self, session: SessionLiveness) -> None:
         self._sessions[session] = None
@@ -102,6 +108,14 @@ class NodeHeartbeats:
             await self._send_all()
             if not self._sessions:
                 self._has_sessions.clear()
+
+    async def _follow_failovers(self) -> None:
+        while await self._has_failover.wait():
+            self._has_failover.clear()
+            async for session in paced(list(self._sessions)):
+                if not session.has_ended:
+                    session.follow_failovers()
+            await asyncio.sleep(_FAILOVER_PAUSE_S)
 
     async def _send_all(self) -> None:
         self._round += 1

@@ -143,6 +143,17 @@ class NodeCollector(Collector):
             "1 while this node refuses records because its disk has too little room, else 0.",
             self._sources.disk.full,
         )
+        health = self._sources.broker.cluster.disk
+        yield gauge(
+            "disk_slow",
+            "1 while this node avoids leadership because its disk is slower than others, else 0.",
+            health.slow.is_set(),
+        )
+        yield gauge(
+            "disk_hangs",
+            "1 while this node counts as down because its disk hangs, else 0.",
+            health.hangs,
+        )
         yield gauge(
             "set_aside_bytes",
             "Size of the damaged data that this node has set aside.",

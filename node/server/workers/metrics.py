@@ -25,6 +25,7 @@ LARGEST = frozenset(
     for name in (
         *("node_info", "loop_gap_max_seconds", "loop_busy_max_seconds", "peer_foreign"),
         *("fragile_topics", "disk_full", "storage_pressure_ratio", "flush_running_seconds"),
+        *("disk_slow", "disk_hangs"),
         *("flush_max_seconds", "commit_lag_max_entries", "apply_lag_max_entries"),
         *("controller_term", "controller_leader", "topic_leaderless_partitions"),
         *("partition_term", "partition_leader", "tls_reload_failed"),

@@ -34,6 +34,7 @@ from node.base.work.budget import LARGE_BYTES
 from node.store.metadata.catalog import TopicCatalog
 from node.store.metadata.cluster_version import raise_cluster_version
 from node.store.metadata.epoch_waits import EpochWaits
+from node.store.metadata.failovers import Failovers
 from node.store.metadata.instances import Instances
 from node.store.metadata.leaderships import Leaderships
 from node.store.metadata.operation_runner import OperationRunner, retry_response
@@ -88,6 +89,7 @@ class PartitionRouter:
         self.attention = replicas.attention
         self.instances = Instances(cluster, catalog, replicas)
         self._leaderships = Leaderships(cluster, catalog)
+        self.failovers = Failovers(cluster, self._leaderships)
         self._epoch_waits = EpochWaits(catalog)
         self.runner = OperationRunner(cluster, catalog, replicas, self.instances, self.led_here)
         # Services reach these methods through the router.
@@ -476,12 +478,13 @@ class PartitionRouter:
                     wire.RETRY_REASON_IN_DOUBT, "the leader did not answer in time"
                 )
         body = operation.method.encode_request(request)
-        return await self._cluster.calls.ask(
+        call = self._cluster.calls.ask(
             node_id,
             _peer_method(operation.method.path),
             wire.OperationRequest(group_id=group_id, request=body, relay=relay),
             timeout_s=timeout_s,
         )
+        return await self.failovers.unless_failed_over(group_id, node_id, call)
 
     async def _serve_peer(
         self, operation: PartitionOperation[Q, R], asked: wire.OperationRequest

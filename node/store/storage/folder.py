@@ -255,12 +255,6 @@ class DataFolder:
     def disk_total_bytes(self) -> int:
         return shutil.disk_usage(self.path).total
 
-    def flush_mean_ms(self) -> tuple[int, float]:
-        return self.database.flushes.count, self.database.flushes.mean_ms
-
-    def flush_running_s(self) -> float:
-        return self.database.flush_running_s()
-
     def release_ballast(self) -> int:
         """Deletes the ballast file, and returns the number of bytes freed."""
         ballast = self.path / _BALLAST

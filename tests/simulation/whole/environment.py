@@ -22,7 +22,7 @@ from tests.simulation.broker_faults import Faults
 from tests.simulation.disk_copies import clones_of
 from tests.simulation.kafka.harness import KafkaCluster
 from tests.simulation.protocol_servers import SERVERS, ProtocolNode
-from tests.simulation.whole import engine_keys, shared_groups
+from tests.simulation.whole import disk_faults, engine_keys, shared_groups
 
 
 class WholeNode(ProtocolNode):
@@ -147,6 +147,12 @@ class WholeFaults(Faults):
         self._chances = [one for one in self._chances if one[0] != self.move_a_clock]
         if len(cluster.nodes) > 1:
             self._chances.append((self.start_a_clone, 12))  # It takes little of the time.
+
+    async def hang_a_disk(self):
+        """Often lasts long enough for the node to withdraw."""
+        machine = self.random.choice(list(self.cluster.machines.values()))
+        with self.random.choice(disk_faults.FAULTS)(self.cluster, machine):
+            await asyncio.sleep(self.random.choice([0.7, 1.5, 3.5]))
 
     async def start_a_clone(self):
         """Starts a snapshot of a running node, and perhaps again while that node restarts."""

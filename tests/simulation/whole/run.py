@@ -86,7 +86,7 @@ def _draw_world(random, report, focus, patch):
     has_faults = random.random() < (0.6 if focus in ("", "deployments") else 0.9)
     if required & {"added_nodes", "group_shares", "ordinary_day", "upgrades"}:
         has_faults = "upgrades" in required
-    alone = "" if focus == "mirrors" else focus  # A standby needs the traffic of the others.
+    alone = "" if focus in ("mirrors", "sick_disks") else focus  # These need the others' traffic.
     if focus == "tiering" and report.seed % 4 >= 2:  # Half of its runs tier the others' topics.
         alone = ""
     weights = [1, 6, 3] if alone else [12, 7, 1]
@@ -94,7 +94,7 @@ def _draw_world(random, report, focus, patch):
         weights = [15, 4, 1]
     if focus == "deployments":  # Most of its checks need many seeds rather than many nodes.
         weights = [6, 3, 1]
-    if focus == "ordinary_day":  # A single node cannot restart without an outage.
+    if focus in ("ordinary_day", "sick_disks"):  # Bystanders need a node that keeps working.
         weights = [0, 4, 1]
     if "added_nodes" in required:
         weights = [1, 0, 0]

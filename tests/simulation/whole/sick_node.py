@@ -1,8 +1,8 @@
-"""Makes one machine sick, while bystanders of every protocol use the others."""
+"""Lets bystanders of every protocol use the healthy nodes beside a sick one."""
 
 import asyncio
 import itertools
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 
 from cluster.tasks import TaskGroup
@@ -92,50 +92,3 @@ async def move_leaders(cluster, *, away_from):
     for broker in brokers:
         broker.cluster.set_avoids_leadership(False)
     await asyncio.sleep(0.01)
-
-
-@contextmanager
-def hanging_flushes(_cluster, machine):
-    engines = [worker.engine for worker in machine.workers]
-    for engine in engines:
-        engine.hang()
-    try:
-        yield
-    finally:
-        for engine in engines:
-            engine.recover()
-
-
-@contextmanager
-def blocked_writes(cluster, machine):
-    """Blocks the engine's threads, so that its memtables fill up as well."""
-    engines = [worker.engine for worker in machine.workers]
-    with hanging_flushes(cluster, machine):
-        for engine in engines:
-            engine.pressure = 1.0
-        yield
-        for engine in engines:
-            engine.pressure = 0.0
-
-
-@contextmanager
-def blocked_event_loop(cluster, machine):
-    """Stands for a write that blocks the event loop, and for any other frozen process.
-
-    All nodes share one loop here, so the machine only stores nothing and is silent to its peers.
-    """
-    sick_ids = [worker.node_id for worker in machine.workers]
-    with hanging_flushes(cluster, machine):
-        cluster.network.partition(sick_ids, [n for n in cluster.nodes if n not in sick_ids])
-        yield
-        cluster.network.heal()
-
-
-@contextmanager
-def slow_flushes(_cluster, machine, delay_s=0.2):
-    engines = [worker.engine for worker in machine.workers]
-    for engine in engines:
-        engine.slower_s = delay_s
-    yield
-    for engine in engines:
-        engine.recover()

@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from tests.simulation.loop import run_simulation
-from tests.simulation.whole import sick_node
+from tests.simulation.whole import disk_faults, sick_node
 from tests.simulation.whole.environment import WholeCluster, repeatable_process
 from tests.simulation.whole.features.ordinary_day import LINKS
 from tests.simulation.whole.ledger import WholeLedger
@@ -51,8 +51,8 @@ def longest_waits_s(fault, role, workers, seed):
 def test_a_hanging_disk_costs_at_most_a_second_more_than_a_frozen_node(
     protocol, role, workers, seed
 ):
-    frozen = longest_waits_s(sick_node.blocked_event_loop, role, workers, seed)[protocol]
-    hanging = longest_waits_s(sick_node.hanging_flushes, role, workers, seed)[protocol]
+    frozen = longest_waits_s(disk_faults.blocked_event_loop, role, workers, seed)[protocol]
+    hanging = longest_waits_s(disk_faults.hanging_flushes, role, workers, seed)[protocol]
     assert {"publish", "delivery", "acknowledge", "declare"} <= set(hanging)
     assert max(hanging.values()) < FAULT_S - 2
     for request, wait_s in hanging.items():

@@ -82,6 +82,13 @@ def test_bystanders_notice_nothing_of_an_ordinary_day(seed):
 
 
 @pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
+def test_the_other_nodes_carry_on_beside_a_sick_disk(seed):
+    report = run_seed(seed, "sick_disks")
+    assert report.failure() == ""
+    assert any(fact.startswith("sick disk") for fact in report.facts)
+
+
+@pytest.mark.parametrize("seed", tiered(range(20), quick=0, longer=1))
 def test_nodes_that_lead_last_end_with_nothing_that_others_could_lead(seed):
     report = run_seed(seed, "leading_last")
     assert report.failure() == ""

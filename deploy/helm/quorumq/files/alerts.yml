@@ -134,6 +134,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The disk of {{ $labels.instance }} has not finished a flush for {{ $value | humanizeDuration }}: the node stores nothing, and its partitions have a replica less."
+      - alert: QuorumqDiskLagsBehind
+        expr: quorumq_disk_slow + quorumq_disk_hangs > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is much slower than those of the other nodes, which have taken its leaderships. See docs/operate/operations.md#a-slow-or-hanging-disk."
       - alert: QuorumqSlowDisk
         expr: rate(quorumq_flush_seconds_sum[5m]) / rate(quorumq_flush_seconds_count[5m]) > 0.05
         for: 5m

@@ -230,7 +230,10 @@ export function* nodeProblems(node, sample) {
     return;
   }
   if (node.state === "NODE_STATE_DEAD") {
-    const advice = `It has been silent for ${duration(node.silent_ms)}. Start it again. If its disk is lost and most nodes are running, remove it.`;
+    const silence = `It has been silent for ${duration(node.silent_ms)}.`;
+    const advice = node.warnings.length
+      ? `${name}: ${node.warnings.join("; ")}.`
+      : `${silence} Start it again. If its disk is lost and most nodes are running, remove it.`;
     yield problem("critical", `${name} is down`, advice);
     return;
   }

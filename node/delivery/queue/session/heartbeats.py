@@ -37,7 +37,7 @@ class SessionHeartbeats:
         self._unrelayed: list[ServedPartition] = []  # Their last heartbeat went only over a link.
         self._urgent_after_s = self.consumer.session_timeout_ms / 2000  # half of the timeout
         heard_at = None if self.is_shared else self._forwarded_at
-        self.liveness = SessionLiveness(self._find_keys, self._forward, heard_at)
+        self.liveness = SessionLiveness(self._find_keys, self._forward, heard_at, self._follow)
 
     def note_request(self) -> None:
         """Counts a request as a heartbeat. After a long silence, it is forwarded at once."""
@@ -91,6 +91,13 @@ class SessionHeartbeats:
         self.settling.relay_heartbeat(served.group_id, self.consumer, silent_ms)
         self._leave_replaced_leader(served)
         return True
+
+    def _follow(self) -> None:
+        """Ends the links to leaders that are down and have been replaced."""
+        for served in self.partitions.values():
+            node_id, _ = served.leadership or (0, 0)
+            if node_id and self.router.failovers.has_failed_over(served.group_id, node_id):
+                self.links[node_id].task.cancel()
 
     def _leave_replaced_leader(self, served: ServedPartition) -> None:
         """Ends the link to a replaced leader that has not detached the consumer.
