@@ -33,7 +33,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
 from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
-from cluster.disk_health import DISK_HANGS, Withdrawal
+from cluster.disk_health import DiskHealth
 from cluster.duplicates import DuplicateNode, Duplicates
 from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
 from cluster.group import OF_ONE_GROUP, Group
@@ -83,9 +83,9 @@ from cluster.tasks import TaskGroup
 from cluster.token_bucket import TokenBucket
 from cluster.transfers import Transfer, TransferKind, TransferProgress, Transfers
 from cluster.v1 import calls_pb2 as pb
+from cluster.withdrawal import DISK_HANGS
 
 __all__ = [
-    "DISK_HANGS",
     "MEMBERSHIP_KEY",
     "NO_JUMP",
     "OF_ONE_GROUP",
@@ -134,7 +134,6 @@ __all__ = [
     "Transferring",
     "Transfers",
     "UnknownMachineVersion",
-    "Withdrawal",
     "begin_run",
     "peer_method",
 ]
@@ -220,7 +219,6 @@ class Cluster:
         self.host = host = self._new_host()
         self.calls = host.calls
         self.time = host.time
-        self.disk = host.disk
         self._founding = Founding(
             me=me,
             boot_id=bootstrap.identity.boot_id,
@@ -477,6 +475,11 @@ class Cluster:
     def set_avoids_leadership(self, avoids_leadership: bool) -> None:
         """Sets whether this node should avoid leadership. A draining node always does."""
         self.host.set_avoids_leadership(avoids_leadership or self._draining)
+
+    @property
+    def disk(self) -> DiskHealth:
+        """Whether this node's disk is slow or hangs."""
+        return self.host.disk
 
     @property
     def space(self) -> SpaceAccount:

@@ -30,10 +30,9 @@ from statistics import median_low
 from cluster.host_options import HostOptions
 from cluster.load import LoadMeter
 from cluster.peers import Peers
+from cluster.withdrawal import Withdrawal
 
 logger = logging.getLogger(__name__)
-
-DISK_HANGS = "the node's disk hangs"  # the reason that a withdrawn node gives to peers and clients
 
 _SLOWER_FACTOR = 5
 _RECENT_FLUSHES = 9
@@ -51,24 +50,6 @@ class _State(Enum):
     WORKING = auto()
     HANGING = auto()
     WITHDRAWN = auto()
-
-
-class Withdrawal:
-    """Tells the owners of connections whether the node has withdrawn, and must have none."""
-
-    def __init__(self) -> None:
-        self.is_active = False
-        self._watchers: list[Callable[[], None]] = []
-
-    def watch(self, changed: Callable[[], None]) -> None:
-        """Calls `changed` after each change of `is_active`."""
-        self._watchers.append(changed)
-
-    def set(self, is_active: bool) -> None:
-        if is_active != self.is_active:
-            self.is_active = is_active
-            for changed in self._watchers:
-                changed()
 
 
 class DiskHealth:

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
-from cluster.api import DISK_HANGS, Withdrawal
 from cluster.tasks import FailureReader, TaskGroup
+from cluster.withdrawal import DISK_HANGS, Withdrawal
 from node.api.admin.connections.activity import ClientActivity
 from node.api.broker import BrokerApi
 from node.base.background.timing import Timers

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from cluster.api import DISK_HANGS, Withdrawal
+from cluster.withdrawal import DISK_HANGS, Withdrawal
 from node.base.counters import NodeCounters
 from node.base.rpc.backup_methods import IMPORT_INSTANCES, IMPORT_PARTITION
 from node.base.rpc.call import Handler

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cluster.api import DISK_HANGS
+from cluster.withdrawal import DISK_HANGS
 from node.base.background.timing import wait_until
 from node.base.rpc.errors import RequestRefused
 from node.base.shares import Slots
