@@ -133,6 +133,42 @@ def dead_letters(connect, name) -> None:
     assert (dead.body, dead.headers["original-destination"]) == ("poison", f"/queue/{name}")
 
 
+def rejected_messages_that_are_not_persistent(connect, name) -> None:
+    """ActiveMQ drops them and quorumq keeps them, but no STOMP client can tell."""
+    queue, worker = f"/queue/{name}", connect(stomp.Connection12)
+    worker.call("send", queue, "plain", test=name)
+    worker.send(queue, "persistent", "next", test=name)
+    worker.subscribe(queue, "client-individual")
+    frames = {frame.body: frame for frame in worker.take(3)}
+    worker.settle("nack", frames["plain"])
+    worker.settle("nack", frames["persistent"])
+    worker.subscribe("/queue/ActiveMQ.DLQ", id="2", selector=f"test = '{name}'")
+    assert worker.bodies(1) == ["persistent"]
+    worker.close()
+    reader = connect()
+    reader.subscribe(queue, browser="true")
+    seen, end = reader.take(2)
+    assert (seen.body, end.headers["browser"]) == ("next", "end")
+    reader.send(queue, "last")
+    reader.subscribe(queue, id="2")
+    assert reader.bodies(2) == ["next", "last"]
+
+
+def a_durable_subscriber_rejects_a_message_that_is_not_persistent(connect, name) -> None:
+    topic, durable = f"/topic/{name}", {"activemq.subscriptionName": "news"}
+    first = connect(stomp.Connection12, headers={"client-id": name})
+    first.subscribe(topic, "client-individual", headers=dict(durable))
+    first.call("send", topic, "poison")
+    first.settle("nack", first.take()[0])
+    first.close()
+    connect().send(topic, "next")
+    second = connect(headers={"client-id": name})
+    second.subscribe(topic, headers=dict(durable))
+    assert second.bodies(1) == ["next"]
+    second.call("unsubscribe", "1")
+    second.call("unsubscribe", "1", headers=dict(durable))
+
+
 def browser(connect, name) -> None:
     queue, peer = f"/queue/{name}", connect()
     peer.send(queue, "1", "2")
@@ -204,6 +240,8 @@ SCENARIOS = (
     request_and_reply,
     transactions,
     dead_letters,
+    rejected_messages_that_are_not_persistent,
+    a_durable_subscriber_rejects_a_message_that_is_not_persistent,
     browser,
     priorities_expiry_and_delays,
     exclusive_consumer,

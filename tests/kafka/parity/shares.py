@@ -7,14 +7,18 @@ from itertools import groupby
 from random import Random
 from typing import Any
 
+from confluent_kafka import AcknowledgeType, ShareConsumer
+
 from node.protocols.kafka.errors import KafkaCode
 from tests.kafka.parity.batches import numbered, records_in
+from tests.kafka.parity.group_admin import ProbedShareGroup
 from tests.kafka.parity.groups import ProbedMember
 from tests.kafka.parity.probe import BrokerProbe, Observations
 from tests.kafka.waiting import until
 
 GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 _GROUP = 32
+_ATTEMPTS = 5  # the default of both brokers
 _RECORD_LIMIT = {"share_acquire_mode": 1}
 _NOTHING = dict.fromkeys(("max_wait_ms", "min_bytes", "max_bytes", "max_records"), 0)
 
@@ -166,6 +170,54 @@ def share_limits(probe: BrokerProbe) -> Observations:
     yield "dropped", b.fetch()
 
 
+def _fail_records(probe: BrokerProbe, decisions: dict[int, AcknowledgeType]) -> object:
+    """Consumes with librdkafka until each offset is finished. Returns their delivery counts."""
+    counts: dict[int, list[int]] = {}
+    unfinished = set(decisions)
+    settings = {"bootstrap.servers": probe.address, "group.id": probe.name}
+
+    def poll() -> bool:
+        for message in consumer.poll(0.1):
+            offset = message.offset()
+            counts.setdefault(offset, []).append(message.delivery_count())
+            consumer.acknowledge(message, decisions[offset])
+            if decisions[offset] != AcknowledgeType.RELEASE or len(counts[offset]) == _ATTEMPTS:
+                unfinished.discard(offset)
+        assert not any(consumer.commit_sync().values())
+        return not unfinished
+
+    with ShareConsumer(settings | {"share.acknowledgement.mode": "explicit"}) as consumer:
+        consumer.subscribe([probe.name])
+        until(poll)
+    return counts
+
+
+def share_failures(probe: BrokerProbe) -> Observations:
+    """quorumq keeps a record after its fifth release, which no Kafka client may notice."""
+    begin_group(probe)
+    group = ProbedShareGroup(probe)
+    group.beat(-1, "a")
+
+    def lag() -> object:
+        """The start offset is left out, because Kafka can report an outdated one."""
+        _, (partition,) = group.offsets(0)
+        return partition[-1]
+
+    probe.produce(numbered(3))
+    decisions = [AcknowledgeType.RELEASE, AcknowledgeType.REJECT, AcknowledgeType.ACCEPT]
+    yield "deliveries", _fail_records(probe, dict(enumerate(decisions)))
+    yield "no lag", until(lambda: lag() == 0)
+    probe.produce(numbered(1))
+    yield "only the next record", _fail_records(probe, {3: AcknowledgeType.ACCEPT})
+    yield "rewind", until(partial(group.alter, {0: 0}), ["NONE"].__eq__)
+    yield "rewound", group.offsets(0)
+    yield "again", _fail_records(probe, dict(enumerate([*decisions, AcknowledgeType.RELEASE])))
+    yield "delete records", probe.delete_records(2)
+    yield "no lag at the end", until(lambda: lag() == 0)
+    yield "delete offsets", until(group.delete_offsets, ["NONE", "NONE"].__eq__)
+    yield "delete the group", group.delete()
+
+
 def _random_shares(probe: BrokerProbe, seed: int) -> Observations:
     """No record reaches half of the delivery limit, from where Kafka makes responses smaller."""
     begin_group(probe, share_delivery_count_limit=10)
@@ -209,4 +261,10 @@ def _seeded(seed: int) -> Any:
     return scenario
 
 
-SCENARIOS = [share_sessions, share_acknowledgements, share_limits, *map(_seeded, range(5))]
+SCENARIOS = [
+    share_sessions,
+    share_acknowledgements,
+    share_limits,
+    share_failures,
+    *map(_seeded, range(5)),
+]

@@ -1,3 +1,4 @@
+import jakarta.jms.DeliveryMode;
 import jakarta.jms.Session;
 import java.net.Socket;
 import java.util.List;
@@ -154,6 +155,36 @@ final class Acknowledgements {
     Expect.that(cause != null && cause.contains("redelivery policy"), "a cause is given: " + cause);
     Fixture.disconnect(session);
     f.expectRemaining(f.queue());
+  }
+
+  /** ActiveMQ drops such a message and quorumq keeps it, but no JMS client can tell. */
+  @Scenario
+  static void aPoisonMessageThatIsNotPersistentIsNotSeenAgain(Fixture f) throws Exception {
+    var producer = f.producer(f.queue());
+    producer.setDeliveryMode(DeliveryMode.NON_PERSISTENT);
+    producer.send(f.message("fleeting", "scenario", f.name));
+    var factory = f.factory(1);
+    factory.getRedeliveryPolicy().setMaximumRedeliveries(1);
+    var connection = f.open(factory);
+    connection.start();
+    var session = connection.createSession(true, Session.SESSION_TRANSACTED);
+    var consumer = session.createConsumer(f.queue());
+    for (var text : List.of("fleeting", "persistent")) {
+      if (text.equals("persistent")) {
+        f.send(f.queue(), f.message(text, "scenario", f.name));
+      }
+      for (int count = 1; count <= 2; count++) {
+        Expect.deliveryCount(count, Expect.receives(consumer, text));
+        session.rollback();
+      }
+    }
+    Expect.receives(f.deadLetters(), "persistent");
+    connection.close();
+    try (var browser = f.session(2).createBrowser(f.queue())) {
+      Expect.that(!browser.getEnumeration().hasMoreElements(), "a browser finds nothing");
+    }
+    f.expectRemaining(f.queue());
+    f.connect(1).destroyDestination(f.queue());
   }
 
   @Scenario
