@@ -80,6 +80,17 @@ DIFFERENCES = {
             "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
     ),
+    "`basic.get` finds nothing while the queue has an exclusive consumer": KnownDifference(
+        [
+            *(declare(), _PREFETCH_1, consume(1, exclusive=True), publish("a"), publish("b")),
+            call(3, "Basic.Get", queue="@q0", no_ack=True),
+        ],
+        {
+            "3 Basic.GetEmpty": (None, [{"cluster_id": ""}]),
+            "3 Basic.GetOk": ([_FETCHED], None),
+            "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
+        },
+    ),
     "`basic.get` never adds to the consumer count": KnownDifference(
         [declare(queue_type="quorum"), publish(), get()],
         {"queues": ({"@q0": (0, 1)}, {"@q0": (0, 0)})},
@@ -128,8 +139,8 @@ DIFFERENCES = {
             call(1, "Tx.Commit"),
         ],
         {
+            "1 Channel.Close": (None, _close(406, "PRECONDITION_FAILED", 90, 20)),
             "1 Connection.Close": (_close(506, "RESOURCE_ERROR", 90, 20), None),
-            "1 Tx.CommitOk": (None, [{}]),
         },
     ),
     "`amq.rabbitmq.trace` and `amq.rabbitmq.log` do not exist": KnownDifference(

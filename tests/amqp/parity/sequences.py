@@ -8,8 +8,9 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
-`basic.get` never competes with a single active consumer, and a transaction is rolled back if a
-queue was deleted during it, or if it settles messages and one of its own may find no queue.
+`basic.get` never competes with a single active or exclusive consumer, and a transaction is rolled
+back if a queue was deleted during it, or if it settles messages and one of its own may find no
+queue.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class DrawnChannel:
     mode: str = ""
     consumer: str = ""  # The queue, which is also the consumer tag.
     no_ack: bool = False
+    is_exclusive: bool = False
     can_commit: bool = True
     has_settled: bool = False  # in the open transaction
     may_miss_queue: bool = False  # likewise
@@ -219,7 +221,10 @@ class StepSource:
     def _get(self, channel: int) -> Step:
         filled = tuple(name for name, (messages, _) in self._counts.items() if messages)
         queue = self._queue(channel, filled if filled and self._chance(0.85) else QUEUES)
-        if queue in self._single_active and self._counts.get(queue, (0, 0))[1]:
+        is_exclusive = any(
+            each.consumer == queue and each.is_exclusive for each in self._channels.values()
+        )
+        if (is_exclusive or queue in self._single_active) and self._counts.get(queue, (0, 0))[1]:
             return []
         return [call(channel, "Basic.Get", queue=queue, no_ack=self._chance(0.15))]
 
@@ -245,6 +250,7 @@ class StepSource:
             return []
         # A second consumer asks for exclusive access, which must be refused.
         exclusive = self._counts.get(queue, (0, 0))[1] > 0 or self._chance(0.15)
+        state.is_exclusive = exclusive
         state.no_ack = self._chance(0.2)
         fields = {"queue": queue, "consumer_tag": queue, "exclusive": exclusive}
         fields["arguments"] = self._random.choice(({}, *_ACTIVEMQ_OPTIONS))
