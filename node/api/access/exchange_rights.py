@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from node.api.auth.permissions import Action, Permission
+from node.api.context import RequestContext
 from node.messaging.routing.router import Route, RoutedQueue, resource_of
 from node.store.metadata.objects.model import QUEUE_KIND
 from node.store.metadata.routing.model import DEFAULT_EXCHANGE
@@ -67,3 +68,7 @@ def route_effects(route: Route) -> Iterator[Permission]:
 
 def describe_right(queue: RoutedQueue) -> Permission:
     return Permission(Action.DESCRIBE, queue.resource, queue.subscription)
+
+
+def may_describe(context: RequestContext, queue: RoutedQueue) -> bool:
+    return context.has(describe_right(queue))

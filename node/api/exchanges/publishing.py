@@ -15,7 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 from node.api.access.admission import AS_REFUSALS, Admission
-from node.api.access.exchange_rights import exchange_right, route_effects
+from node.api.access.exchange_rights import exchange_right, may_describe, route_effects
 from node.api.access.reply_topics import may_name_reply
 from node.api.access.rules import denied, require
 from node.api.access.ticket import Ticket
@@ -31,7 +31,7 @@ from node.log.produce.disk_admission import ANSWER_LIFETIME_S, DiskAdmission
 from node.messaging.queues.transient.directory import TEMPORARY_SCHEMES, reply_target
 from node.messaging.routing.matching import TooManySteps
 from node.messaging.routing.publisher import PATIENCE_S, OrderedPublisher
-from node.messaging.routing.refusals import RefusedByQueue, asks_for_nack
+from node.messaging.routing.refusals import RefusedByQueue, asks_for_nack, is_by_queue, naming_queue
 from node.messaging.routing.router import (
     KEYS_MAX,
     STEPS_MAX,
@@ -59,6 +59,8 @@ __all__ = [
     "Route",
     "RoutedMessage",
     "asks_for_nack",
+    "is_by_queue",
+    "naming_queue",
 ]
 
 T = TypeVar("T")
@@ -86,7 +88,13 @@ class ExchangePublisher(OrderedPublisher):
         on_refusal: RefusalListener | None = None,
     ) -> None:
         context = ticket.context
-        super().__init__(core, context.restricted_user, context.client.net_published, on_refusal)
+        super().__init__(
+            core,
+            context.restricted_user,
+            context.client.net_published,
+            on_refusal,
+            may_name=partial(may_describe, context),
+        )
         self._admission = admission
         self._usage = usage
         self._disk = disk_admission.disk

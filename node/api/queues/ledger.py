@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from itertools import takewhile
 from operator import itemgetter
@@ -32,6 +32,20 @@ class Settlement(NamedTuple, Generic[D]):
     taken: Tagged[D]
     disposition: Disposition
     reason: str = ""  # of a rejection
+
+
+class TransactionInputs(NamedTuple):
+    """Describes what a transaction consumes. Only replicated queues take part in its commit, so it
+    may be consuming without any `acks`."""
+
+    acks: Sequence[AckRequest] = ()
+    is_consuming: bool = False
+
+    def joined(self, other: TransactionInputs) -> TransactionInputs:
+        return TransactionInputs([*self.acks, *other.acks], self.is_consuming or other.is_consuming)
+
+
+NO_INPUTS = TransactionInputs()
 
 
 class DeliveryLedger(Generic[D]):
@@ -74,10 +88,10 @@ def by_consumer(taken: Tagged[D]) -> dict[Any, list[D]]:
 
 async def enlist(
     settlements: Iterable[Settlement[D]], stack: ExitStack
-) -> tuple[list[AckRequest], list[Settlement[D]]]:
+) -> tuple[TransactionInputs, list[Settlement[D]]]:
     """Lends deliveries to a committing transaction until `stack` exits. Raises RequestRefused.
 
-    Returns the requests to commit, and the settlements to pass to the sources after the commit.
+    Returns the inputs to commit, and the settlements to pass to the sources after the commit.
     """
     groups: dict[tuple[SettlingSource, Disposition, str], Tagged[D]] = {}
     for taken, disposition, reason in settlements:
@@ -87,9 +101,11 @@ async def enlist(
             groups.setdefault((consumer.source, disposition, reason), []).append(tagged)
     acks = []
     afterwards = []
+    is_consuming = False
     for (source, disposition, reason), taken in groups.items():
         # A lost lease has the effect of a requeue, which therefore cannot fail and is not enlisted.
         is_enlisted = disposition in (Disposition.ACKNOWLEDGE, Disposition.REJECT)
+        is_consuming |= is_enlisted
         for first in range(0, len(taken), SETTLED_PER_TURN):
             if first:
                 await asyncio.sleep(0)
@@ -104,7 +120,7 @@ async def enlist(
                 acks.append(request)
             outcome = disposition if request is None else Disposition.COMMITTED
             afterwards.append(Settlement(part, outcome, reason))
-    return acks, afterwards
+    return TransactionInputs(acks, is_consuming), afterwards
 
 
 def _set_dead_letter_reasons(request: AckRequest, reason: str) -> None:

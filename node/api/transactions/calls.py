@@ -8,11 +8,12 @@ which is a name that the caller chooses.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from node.api.access.admission import AS_REFUSALS, Admission
+from node.api.access.exchange_rights import may_describe
 from node.api.access.rules import AUTHENTICATED, CONSUME, PRODUCE, missing_right, receipt_rule
 from node.api.access.ticket import Ticket
 from node.api.access.transaction_callers import (
@@ -28,7 +29,8 @@ from node.api.auth.permissions import Action, Permission
 from node.api.auth.quotas import Traffic
 from node.api.context import RequestContext
 from node.api.exchanges.calls import RoutingApi
-from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, RoutedMessage
+from node.api.exchanges.publishing import PATIENCE_S, ExchangePublisher, Route, RoutedMessage
+from node.api.queues.ledger import TransactionInputs
 from node.api.transactions.fenced import FencedTransactionApi, ProducerEpoch
 from node.api.transactions.missing_queues import require_queues
 from node.base.background.timing import QUICK_RETRY_S
@@ -113,7 +115,10 @@ class TransactionApi:
             with auditing_denial(self._admission, ticket):
                 steps = self._service.steps
                 deadline = Deadline.of(context)
-                run = partial(steps.transact, caller, request, messages, deadline)
+                may_name = partial(may_describe, context)
+                run = partial(
+                    steps.transact, caller, request, messages, deadline, may_name=may_name
+                )
                 user = context.restricted_user
                 response = await (self._charged(user, request, messages, run) if user else run())
             if request.end != pb.TRANSACTION_END_ABORT:
@@ -125,18 +130,21 @@ class TransactionApi:
         self,
         publisher: ExchangePublisher,
         messages: Sequence[RoutedMessage],
-        acks: Sequence[AckRequest],
+        inputs: TransactionInputs,
         context: RequestContext,
         session: str = "",
+        *,
+        mandatory: Container[Route] = (),
     ) -> None:
         """Stores messages that `publisher` has routed and settles records, all or nothing.
 
+        `mandatory` has the routes of the messages whose publisher insists on a queue.
         A transaction that creates schedules needs a `session` from `new_creating_session`.
         Raises RequestRefused. Nothing has taken effect, unless its outcome is unknown.
         """
-        if acks:
-            require_queues(messages)
-        if not (acks or session) and publisher.is_atomic(messages):
+        if inputs.is_consuming:
+            require_queues(messages, mandatory)
+        if not (inputs.is_consuming or session) and publisher.is_atomic(messages):
             publisher.require_rights(messages)
             (refused,) = await publisher.store(messages)
             if refused:
@@ -149,7 +157,7 @@ class TransactionApi:
                 some = messages[first : first + _CHECKED_AT_ONCE]
                 publisher.require_rights(some)
                 publisher.check(some)
-            await self._commit(ticket, messages, (), acks, session)
+            await self._commit(ticket, messages, (), inputs.acks, session)
 
     def new_creating_session(self) -> str:
         """Returns a session for one transaction, whose outcome pending schedules can await."""
@@ -185,7 +193,7 @@ class TransactionApi:
         step.number = number + 1
         deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
         caller = session_caller(step.session, context)
-        transact = self._service.steps.transact
+        transact = partial(self._service.steps.transact, may_name=partial(may_describe, context))
         user = context.restricted_user
         run = partial(transact, caller, step, messages, deadline, planned=planned)
         attempt = partial(self._charged, user, step, messages, run) if user else run

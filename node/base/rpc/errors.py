@@ -110,6 +110,14 @@ class RequestRefused(Exception):
         return self.error.retriable or not self.error.outcome_known
 
 
+def with_prefix(prefix: str, refused: RequestRefused) -> RequestRefused:
+    """Returns a copy whose message begins with `prefix`."""
+    error = pb.Error()
+    error.CopyFrom(refused.error)
+    error.message = _fit(prefix + error.message)
+    return RequestRefused.from_error(error)
+
+
 def reason_of(error: pb.Error) -> str:
     return _reason_name(error.reason)
 

@@ -16,6 +16,7 @@ from typing import Any
 from cluster.loop_pass import Stage, running_pass
 from node.base.progress import Progress
 from node.log.produce.flow_control import REQUEST_BYTES, WINDOW_BYTES_MIN, PublishWindow
+from node.messaging.routing.refusals import MayName, name_none
 from node.messaging.routing.router import Route
 from node.messaging.routing.service import RoutingCore
 from node.messaging.routing.submission import CopySequence, Failures, RefusalListener, RoutedMessage
@@ -50,6 +51,7 @@ class OrderedPublisher(ABC):
         sent: Callable[[], int],
         on_refusal: RefusalListener | None = None,
         *,
+        may_name: MayName = name_none,
         is_withdrawable: bool = False,
     ) -> None:
         self.batch: list[RoutedMessage] = []  # added, but not submitted yet
@@ -64,6 +66,7 @@ class OrderedPublisher(ABC):
             core.work,
             ignores_subscribers=True,
             on_refusal=on_refusal,
+            may_name=may_name,
             is_withdrawable=is_withdrawable,
         )
         self._held_bytes = 0

@@ -6,9 +6,16 @@ belongs to one client, which must not be able to fail the messages of others.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from node.base.records.batches import batch_of
 from node.base.records.ingest import BYTES_LIMIT, BatchLimits, BatchRefused, ingest
-from node.base.rpc.errors import RequestRefused
+from node.base.rpc.errors import RequestRefused, with_prefix
+from node.messaging.routing.router import Route, RoutedQueue
+from node.store.metadata.routing.model import DEFAULT_EXCHANGE
+
+# Returns whether the publisher has the right to learn the name of a bound queue.
+MayName = Callable[[RoutedQueue], bool]
 
 _BY_SETTINGS = frozenset(
     {
@@ -39,6 +46,25 @@ def is_by_queue(refused: RequestRefused) -> bool:
 def asks_for_nack(refused: RequestRefused) -> bool:
     """Returns whether the queue is full and has `reject-publish`, which is meant for publishers."""
     return refused.error.limit.name.startswith("queue_")
+
+
+def name_none(_queue: RoutedQueue) -> bool:
+    return False
+
+
+def naming_queue(refused: RequestRefused, queue: RoutedQueue) -> RequestRefused:
+    return with_prefix(f"the queue '{queue.name}' refused the message: ", refused)
+
+
+def explained(
+    refused: RequestRefused, route: Route, storage_id: str, may_name: MayName
+) -> RequestRefused:
+    """Says in a refusal which queue it comes from, as far as the publisher may know."""
+    queue = next(one for one in route.destinations if one.storage_id == storage_id)
+    if route.exchange.name == DEFAULT_EXCHANGE or may_name(queue):
+        return naming_queue(refused, queue)
+    which = f"a queue behind the exchange '{route.exchange.name}'"
+    return with_prefix(f"{which} refused the message: ", refused)
 
 
 def is_valid(data: bytes) -> bool:

@@ -28,11 +28,14 @@ from node.base.work.steps import Steps
 from node.log.produce.publications import OnOutcomes, Outcome, PublishOptions
 from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.routing.refusals import (
+    MayName,
     RefusedByExclusiveQueues,
     RefusedByQueue,
     asks_for_nack,
+    explained,
     is_by_queue,
     is_valid,
+    name_none,
 )
 from node.messaging.routing.router import Route, RoutedQueue
 from node.messaging.routing.statistics import RoutingStatistics
@@ -74,6 +77,7 @@ class CopySequence:
         *,
         ignores_subscribers: bool = False,
         on_refusal: RefusalListener | None = None,
+        may_name: MayName = name_none,
         transaction: bytes = b"",
         is_withdrawable: bool = False,
     ) -> None:
@@ -81,6 +85,7 @@ class CopySequence:
         self.is_withdrawable = is_withdrawable
         self.is_withdrawn = False
         self.on_refusal = on_refusal
+        self.may_name = may_name
         # These got copies of the latest submission. OrderedPublisher waits while they are full.
         self.last_topics: list[Topic] = []
         self.ignores_subscribers = ignores_subscribers
@@ -134,8 +139,8 @@ class Submission:
     dropped_copies: dict[int, set[str]] = field(default_factory=dict)
     # The error that the message gets if all its copies are dropped.
     _drop_reasons: dict[int, RequestRefused] = field(default_factory=dict)
-    # The refusals by replicated queues, each of which fails its message.
-    _replicated_refusals: dict[int, RequestRefused] = field(default_factory=dict)
+    # The refusals by replicated queues, each of which fails its message, with their storage ids.
+    _replicated_refusals: dict[int, tuple[str, RequestRefused]] = field(default_factory=dict)
     # The refused copies that have yet to be sent to dead-letter queues.
     dead_letters: dict[int, list[_DeadLetter]] = field(default_factory=dict)
     # Once they have been sent, all further answers come from those queues.
@@ -268,7 +273,7 @@ class Submission:
         if refusal is not _QUEUE_DELETED:
             self._drop_reasons[index] = refusal
             if storage_id in route.subscribers or self._catalog.topic_by_id(storage_id):
-                self._replicated_refusals[index] = refusal
+                self._replicated_refusals[index] = storage_id, refusal
         if storage_id in route.subscribers:
             self._statistics.unroutable.for_subscriber(
                 route.exchange, route.subscribers[storage_id].name
@@ -300,8 +305,12 @@ class Submission:
             route, data, _ = self.messages[index]
             if self.failures[index] is not None:
                 continue
-            if (refusal := self._replicated_refusals.get(index)) is not None:
-                failure = RefusedByQueue.from_error(refusal.error)
+            if index in self._replicated_refusals:
+                storage_id, refusal = self._replicated_refusals[index]
+                named = refusal  # The adapter of SNS names a subscribed queue in its own words.
+                if storage_id not in route.subscribers:
+                    named = explained(refusal, route, storage_id, self.sequence.may_name)
+                failure = RefusedByQueue.from_error(named.error)
             elif len(self.dropped_copies[index]) > route.extra_copies:
                 refusal = last_refusal
                 failure = RefusedByExclusiveQueues.from_error(refusal.error)

@@ -24,6 +24,7 @@ from node.delivery.queue.session.settlement_plan import acks_by_partition
 from node.log.read.positions import PositionService, commit_of
 from node.messaging.queues.refused_copies import RefusedCopies
 from node.messaging.routing.copies import CopySender
+from node.messaging.routing.refusals import MayName, explained
 from node.messaging.routing.router import Route
 from node.messaging.routing.slices import COPY_OVERHEAD_BYTES
 from node.messaging.routing.submission import RoutedMessage, deleted_while_cut_off
@@ -64,9 +65,11 @@ class StepPlanner:
         deadline: Deadline,
         *,
         drops_deleted: bool,
+        may_name: MayName,
     ) -> StepWork:
         """Plans a step, whose `publishes` the caller has routed into `messages`. With
-        `drops_deleted`, it is no error if the queues of a message have been deleted since."""
+        `drops_deleted`, it is no error if the queues of a message have been deleted since.
+        `may_name` decides whether an error names the queue that refuses a message."""
         work = StepWork(self.random)
         for number, records in enumerate(step.records):
             if number:
@@ -79,7 +82,7 @@ class StepPlanner:
         if messages:
             refusals = await self._add_messages(work, messages, drops_deleted=drops_deleted)
             await self._redrive(work, messages, refusals)
-            self._check_refusals(messages, refusals)
+            self._check_refusals(messages, refusals, may_name)
         for number, acks in enumerate(step.acks):
             if number:
                 await asyncio.sleep(0)
@@ -158,8 +161,7 @@ class StepPlanner:
                 limit = "transaction_bytes", TRANSACTION_BYTES_MAX
                 raise RequestRefused("QUOTA", text, limit=limit)
             if route.transient_queues:  # These are transient queues, which have no partition.
-                in_memory = [one for one in route.destinations if one.target is not None]
-                work.transient.append(RoutedMessage(Route(route.exchange, in_memory), data))
+                work.transient.append(RoutedMessage(route, data))
             if route.is_plain:
                 _add_record(copies, index, route, data + route.exchange_header)
             else:
@@ -237,15 +239,17 @@ class StepPlanner:
                 await asyncio.sleep(0)
         return refusals
 
-    def _check_refusals(self, messages: Sequence[RoutedMessage], refusals: _Refusals) -> None:
+    def _check_refusals(
+        self, messages: Sequence[RoutedMessage], refusals: _Refusals, may_name: MayName
+    ) -> None:
         """Counts the refusals of bound queues, and raises the first refusal of any queue."""
         for index, by_topic in refusals.items():
             if messages[index].route.exchange.name != DEFAULT_EXCHANGE:
                 for topic, refused in by_topic:
                     self.refused.add(topic.topic_id, topic.name, refused)
-        for by_topic in refusals.values():
-            _, first_refusal = by_topic[0]
-            raise first_refusal
+        for index, by_topic in refusals.items():
+            topic, refused = by_topic[0]
+            raise explained(refused, messages[index].route, topic.topic_id, may_name)
 
 
 def _queue_deleted(route: Route, topic_id: str) -> RequestRefused:

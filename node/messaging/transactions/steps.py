@@ -30,6 +30,7 @@ from node.log.produce.budget import Budget
 from node.log.produce.group_requests import GroupRequests
 from node.log.produce.send_queues import draining, no_room
 from node.log.produce.service import ProduceService
+from node.messaging.routing.refusals import MayName, name_none
 from node.messaging.routing.submission import RoutedMessage
 from node.messaging.transactions.coordinators import Caller, Coordinators
 from node.messaging.transactions.driver import RunningAttempts
@@ -97,6 +98,7 @@ class StepRunner:
         deadline: Deadline,
         *,
         drops_deleted: bool = False,
+        may_name: MayName = name_none,
         planned: Sequence[PlannedBatch] = (),
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
@@ -109,7 +111,9 @@ class StepRunner:
         if step.end == pb.TRANSACTION_END_ABORT:
             command.abort.message = "its client aborted it"
             return _response((await self.coordinators.ask(command, deadline)).transaction)
-        work = await self.planner.plan(step, messages, deadline, drops_deleted=drops_deleted)
+        work = await self.planner.plan(
+            step, messages, deadline, drops_deleted=drops_deleted, may_name=may_name
+        )
         for batch in planned:
             work.add(batch)
         commits = step.end == pb.TRANSACTION_END_COMMIT

@@ -19,6 +19,8 @@ from node.messaging.queues.transient.directory import TransientTarget
 from node.messaging.queues.transient.prepared import PreparedCopies
 from node.messaging.routing.awaited_copies import store_copies
 from node.messaging.routing.copies import CopySender
+from node.messaging.routing.refusals import RefusedByExclusiveQueues
+from node.messaging.routing.router import Route
 from node.messaging.routing.submission import RoutedMessage
 from node.messaging.transactions.coordinators import Coordinators
 from node.partition.coordinator import rows
@@ -63,7 +65,8 @@ class TransientCopies:
     async def prepare(
         self, step: own.CoordinatorCommand, messages: list[RoutedMessage], deadline: Deadline
     ) -> None:
-        """Sends the copies. Raises RequestRefused unless each queue has room or is deleted."""
+        """Sends the copies. Raises RequestRefused if a queue has no room, except that, as outside
+        a transaction, a bound queue does not fail a message that another queue accepts."""
         if not messages:
             return
         name = _transaction_name(step)
@@ -73,8 +76,16 @@ class TransientCopies:
         self._held_bytes += size
         for route in {message.route: None for message in messages}:
             sent.targets.update(dict.fromkeys(route.transient_queues))
-        for refused in await store_copies(self.copies, messages, deadline, name):
-            if refused is not None:
+        in_memory = list(map(_without_replicated_queues, messages))
+        failures = await store_copies(
+            self.copies, in_memory, deadline, name, ignores_subscribers=True
+        )
+        catalog = self.coordinators.router.catalog
+        for (route, _, _), refused in zip(messages, failures, strict=True):
+            if refused is None:
+                continue
+            is_replicated = any(map(catalog.topic_by_id, route.topic_ids))
+            if not (is_replicated and isinstance(refused, RefusedByExclusiveQueues)):
                 raise refused
 
     def watch(self, step: own.CoordinatorCommand) -> None:
@@ -123,6 +134,11 @@ def _transaction_name(step: own.CoordinatorCommand) -> bytes:
     """Returns the transaction's name, which is the serialized command that asks for its outcome."""
     ask = own.CoordinatorCommand(key=step.key, client=step.client, await_outcome=own.AwaitOutcome())
     return ask.SerializeToString(deterministic=True)
+
+
+def _without_replicated_queues(message: RoutedMessage) -> RoutedMessage:
+    queues = [one for one in message.route.destinations if one.target is not None]
+    return RoutedMessage(Route(message.route.exchange, queues), message.data)
 
 
 def _size(messages: Sequence[RoutedMessage]) -> int:

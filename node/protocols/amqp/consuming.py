@@ -30,6 +30,7 @@ from node.api.queues.ledger import (
     SETTLED_PER_TURN,
     Settlement,
     Tagged,
+    TransactionInputs,
     by_consumer,
     enlist,
     receipt_of,
@@ -56,7 +57,6 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queues import find_queue
 from node.protocols.amqp.streams import refuse_stream_options, stream_options
 from quorumq.v1 import connections_pb2 as pb
-from quorumq.v1.messaging_pb2 import AckRequest
 
 CONSUMERS_MAX = 10_000  # per connection
 
@@ -203,12 +203,12 @@ class ChannelConsuming:
         self._is_transactional = True
 
     @asynccontextmanager
-    async def committing(self) -> AsyncIterator[list[AckRequest]]:
+    async def committing(self) -> AsyncIterator[TransactionInputs]:
         """Yields the held settlements that a broker transaction can include. If the block ends
         normally, they count as committed, and the others are executed."""
         with ExitStack() as stack:
-            acks, afterwards = await enlist(self._uncommitted, stack)
-            yield acks
+            inputs, afterwards = await enlist(self._uncommitted, stack)
+            yield inputs
         if not self._is_closed:
             # Requeued messages return first, so that later ones cannot take the freed room.
             self._uncommitted = sorted(

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from cluster.buffers import Buffer
 from node.api.exchanges.publishing import ExchangePublisher, RefusedByQueue, Route, RoutedMessage
@@ -58,6 +58,13 @@ BLOCKED_AFTER_S = 1.0
 T = TypeVar("T")
 
 
+class _Return(NamedTuple):
+    """Holds the basic.return of a transaction's mandatory message, which has no queue."""
+
+    route: Route
+    frames: bytes
+
+
 class ChannelPublishing:
     """Routes each message as it arrives, and submits the messages of a turn together."""
 
@@ -70,8 +77,7 @@ class ChannelPublishing:
         self._confirms: ConfirmSequence | None = None
         self._confirm_number = 0  # of the latest message in confirm mode
         self._transaction: TransactionBuffer | None = None
-        # The basic.return frames to send when the transaction commits.
-        self._returns: list[bytes] = []
+        self._returns: list[_Return] = []  # to send when the transaction commits
         # Many publishers repeat their method and properties, so the last ones are kept parsed.
         self._last_parsed: tuple[bytes, bytes, PublishEnvelope | None] = b"", b"", None
 
@@ -252,12 +258,12 @@ class ChannelPublishing:
             code = ReplyCode.RESOURCE_ERROR if full.is_shared else ReplyCode.PRECONDITION_FAILED
             raise AmqpError(code, str(full)) from None
         if return_frames:
-            self._returns.append(return_frames)
+            self._returns.append(_Return(message.route, return_frames))
 
     def _end_transaction(
         self, buffer: TransactionBuffer
-    ) -> tuple[list[RoutedMessage], list[bytes]]:
-        """Returns the messages and the return frames, and begins the next transaction."""
+    ) -> tuple[list[RoutedMessage], list[_Return]]:
+        """Returns the messages and their returns, and begins the next transaction."""
         returns, self._returns = self._returns, []
         return buffer.clear(), returns
 
@@ -271,16 +277,20 @@ class ChannelPublishing:
         await self._commit_atomically(messages, returns)
         self._channel.send_method(m.TxCommitOk())
 
-    async def _commit_atomically(self, messages: list[RoutedMessage], returns: list[bytes]) -> None:
+    async def _commit_atomically(
+        self, messages: list[RoutedMessage], returns: list[_Return]
+    ) -> None:
         consuming = self._channel.consuming
+        commit = self._api.transactions.commit_buffered
+        mandatory = {one.route for one in returns}
         try:
-            async with consuming.committing() as acks:
-                if messages or acks:
+            async with consuming.committing() as inputs:
+                if messages or inputs.acks:
                     publisher = await self._open_publisher()
                     context = self._channel.connection.new_context()
-                    await self._api.transactions.commit_buffered(publisher, messages, acks, context)
+                    await commit(publisher, messages, inputs, context, mandatory=mandatory)
                 if returns:
-                    self._channel.send(b"".join(returns))
+                    self._channel.send(b"".join(one.frames for one in returns))
         except RequestRefused as refused:
             raise _failed_commit(refused) from None
         if (settling := consuming.settled()) is not None:

@@ -114,12 +114,15 @@ def test_a_transaction_takes_effect_at_its_commit(monkeypatch):
         job = await channel.get("input")
         for ending, results in ((m.TxRollback(), []), (m.TxCommit(), [b"result"])):
             channel.publish("output", b"result")
-            channel.publish("none", exchange="amq.fanout", mandatory=True)
             channel.ack(job.delivery_tag)
             assert (await channel.count("output"), channel.events) == (0, [])
             await channel.call(ending)
             assert await bodies(cluster, "output") == results
-            assert len(channel.pending(m.BasicReturn)) == len(results)
+        for ending, returns in ((m.TxRollback(), 0), (m.TxCommit(), 1)):
+            channel.publish("none", mandatory=True)
+            assert (await channel.count("input"), channel.events) == (0, [])
+            await channel.call(ending)
+            assert len(channel.pending(m.BasicReturn)) == returns
         with closes("channel", 406, "cannot switch from tx to confirm mode"):
             await channel.call(m.ConfirmSelect())
         channel = await channel.client.channel()

@@ -342,6 +342,19 @@ async def test_a_job_stays_if_the_queue_of_its_output_is_missing(
 
 
 @pytest.mark.longer
+@pytest.mark.parametrize("exchange", ["amq.fanout", "amq.topic", "amq.headers"])
+@with_amqp(nodes=1)
+async def test_a_job_stays_if_its_mandatory_event_has_no_subscriber(cluster, *, exchange):
+    channel = await with_jobs(cluster, b"job")
+    channel.ack((await channel.get("in")).delivery_tag)
+    channel.publish("event", exchange=exchange, mandatory=True)
+    with closes("channel", 406, f"tx aborted: the exchange '{exchange}' has no queue"):
+        await channel.call(m.TxCommit())
+    await asyncio.sleep(1)
+    assert await drained(await cluster.channel(), "in") == [b"job"]
+
+
+@pytest.mark.longer
 @with_amqp(nodes=1)
 async def test_a_returned_message_a_late_reply_and_an_unheard_event_commit(cluster):
     channel = await with_jobs(cluster, b"job")

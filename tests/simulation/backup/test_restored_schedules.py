@@ -7,6 +7,7 @@ import pytest
 
 from node.api.context import RequestContext
 from node.api.exchanges.publishing import RoutedMessage
+from node.api.queues.ledger import NO_INPUTS
 from node.cli.backup.calls import BackupCalls
 from node.cli.backup.commit_hold import CommitHold
 from node.store.metadata.objects.model import SCHEDULE_KIND
@@ -56,7 +57,7 @@ class SchedulingTransaction:
         route = await publisher.resolve("", ("q",), tuple)
         messages = [RoutedMessage(route, Record(value=b"now").SerializeToString())] * self.messages
         commit = self.api.transactions.commit_buffered
-        await commit(publisher, messages, [], RequestContext(), self.session)
+        await commit(publisher, messages, NO_INPUTS, RequestContext(), self.session)
         publisher.close()
 
     async def finish(self, *, within_s):

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.api.exchanges.publishing import RoutedMessage
+from node.api.queues.ledger import NO_INPUTS
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
@@ -48,7 +49,7 @@ async def test_every_bound_queue_gets_its_copies_or_none_does(cluster):
     publisher = await client.api.routing.open_publisher(ANYONE)
     route = await publisher.resolve("", ("wide",), tuple)
     buffered = [RoutedMessage(route, Record(value=b"5").SerializeToString())] * 1_500
-    await client.api.transactions.commit_buffered(publisher, buffered, [], ANYONE)
+    await client.api.transactions.commit_buffered(publisher, buffered, NO_INPUTS, ANYONE)
     publisher.close()
     assert await client.values("wide") == [b"1", b"1", *[b"5"] * 1_500]
     assert await client.values("short") == await client.values("picky") == [b"1", b"1"]

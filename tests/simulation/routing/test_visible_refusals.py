@@ -4,17 +4,20 @@ import asyncio
 
 import pytest
 
+from node.base.rpc.errors import RequestRefused
 from node.cli.framework.failures import CommandFailed
 from node.cli.messages.exchange_publish import LinePublisher
 from node.messaging.queues import refused_copies
 from quorumq.v1 import errors_pb2 as errors
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
+from quorumq.v1.admin_pb2 import AlterTopicRequest
 from quorumq.v1.records_pb2 import Record
+from quorumq.v1.transactions_pb2 import TransactRequest
 from tests.conformance.delivery_backends import with_backend
 from tests.simulation.amqp.harness import with_amqp
 from tests.simulation.amqp.test_refusing_subscribers import with_picky_queue
-from tests.simulation.api.adapters import with_api
+from tests.simulation.api.adapters import api_of, with_api
 from tests.simulation.api.secured import root, secured
 from tests.simulation.routing.exchanges import RoutingCaller
 from tests.simulation.transient.harness import OwningConnection
@@ -56,6 +59,24 @@ async def test_a_refusal_does_not_reveal_a_foreign_queue(setup):
     caller = RoutingCaller(setup.cluster, 1, await setup.user("ann", "produce default/amq.fanout"))
     result = await caller.publish("amq.fanout")
     assert (result.refused_count, list(result.refusals)) == (1, [])
+
+
+@pytest.mark.longer
+@secured
+async def test_an_error_names_the_refusing_queue_to_those_who_may_describe_it(setup):
+    owner = RoutingCaller(setup.cluster, 1, root)
+    await owner.queues("small")
+    await owner.bind("amq.fanout", "small")
+    api = api_of(setup.cluster, 1)
+    await api.admin.alter_topic(AlterTopicRequest(name="small", config=SMALL), root())
+    ann = await setup.user("ann", "produce default/amq.fanout")
+    publish = routing.PublishRequest(exchange="amq.fanout", records=[Record(value=LARGE)])
+    step = TransactRequest(session="s", number=1, publishes=[publish])
+    for context, which in ((root, "the queue 'small'"), (ann, "a queue behind the exchange")):
+        (result,) = (await api.routing.publish(publish, context())).results
+        assert result.error.message.startswith(which)
+        with pytest.raises(RequestRefused, match=f"RECORD_TOO_LARGE: {which}"):
+            await api.transactions.transact(step, context())
 
 
 @pytest.mark.longer

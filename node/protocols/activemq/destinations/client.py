@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 
@@ -16,7 +16,7 @@ from node.api.admin.connections.calls import ConsumerState
 from node.api.auth.permissions import Action
 from node.api.destinations.directory import Subscriber
 from node.api.queues.consuming import Disposition
-from node.api.queues.ledger import enlist
+from node.api.queues.ledger import NO_INPUTS, TransactionInputs, enlist
 from node.api.queues.named_queues import QueueLocked
 from node.api.transactions.buffer import TransactionBudget
 from node.base.filters.selector import Selector, SelectorError, admit_selector
@@ -47,7 +47,6 @@ from node.protocols.activemq.destinations.temporaries import (
     claimant_of,
 )
 from node.protocols.activemq.destinations.transactions import OpenTransactions, Transaction
-from quorumq.v1.messaging_pb2 import AckRequest
 
 __all__ = ["Client", "SendListener"]
 
@@ -258,10 +257,10 @@ class Client:
         self._transactions.begin(transaction)
         return self._transactions.get(transaction)
 
-    async def commit(self, transaction: Hashable, other_acks: Sequence[AckRequest] = ()) -> None:
+    async def commit(self, transaction: Hashable, others: TransactionInputs = NO_INPUTS) -> None:
         """Ends the transaction in any case. After a failure, its inputs are delivered again.
 
-        `other_acks` settle messages that the adapter has consumed without the model.
+        `others` are messages that the adapter has consumed without the model.
         """
         ended = self._transactions.pop(transaction)
         held = [settlement for settled in ended.settlements.values() for settlement in settled]
@@ -269,8 +268,8 @@ class Client:
             if (failure := ended.failure) is not None:
                 raise DestinationError(Problem.ROLLED_BACK, failure.text, failure.refusal)
             with ExitStack() as stack:
-                acks, due_after_commit = await enlist(held, stack)
-                await self._sender.commit(ended, [*acks, *other_acks])
+                inputs, due_after_commit = await enlist(held, stack)
+                await self._sender.commit(ended, inputs.joined(others))
         except BaseException as error:
             # This is safe even if the outcome is unknown: a release does not affect a prepared
             # record, and one that arrives first makes the transaction abort.

@@ -14,7 +14,14 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from node.api.exchanges.publishing import ExchangePublisher, Route, RoutedMessage
+from node.api.exchanges.publishing import (
+    ExchangePublisher,
+    Route,
+    RoutedMessage,
+    is_by_queue,
+    naming_queue,
+)
+from node.api.queues.ledger import TransactionInputs
 from node.base.progress import Progress
 from node.base.rpc.errors import RequestRefused
 from node.protocols.activemq.destinations.destination import Destination, ExchangeAddress
@@ -33,7 +40,6 @@ from node.protocols.activemq.destinations.scheduling import (
 )
 from node.protocols.activemq.destinations.targets import Copy, SendTargets
 from node.protocols.activemq.destinations.transactions import Transaction
-from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.records_pb2 import Record
 from quorumq.v1.schedules_pb2 import CreateScheduleRequest
@@ -124,24 +130,25 @@ class Sender:
                 await publisher.admit(copy.target.route)
         return copies
 
-    async def commit(self, transaction: Transaction, acks: list[AckRequest]) -> None:
+    async def commit(self, transaction: Transaction, inputs: TransactionInputs) -> None:
         """Stores a transaction's messages, schedules and acknowledgements, or none of them."""
         parts = self._parts
         messages = transaction.buffer.messages
-        if not (messages or acks or transaction.schedules):
+        if not (messages or inputs.acks or transaction.schedules):
             return
         publisher = await self.publisher()
         if messages:
             await self.progress.wait()
             await publisher.room_to_commit(messages)
         api = parts.api.transactions
+        context = parts.new_context()
         if transaction.schedules:
             session = api.new_creating_session()
             pending = parts.api.schedules.pending(session)
             async with pending.committing(transaction.schedules, parts.retrying):
-                await api.commit_buffered(publisher, messages, acks, parts.new_context(), session)
+                await api.commit_buffered(publisher, messages, inputs, context, session)
         else:
-            await api.commit_buffered(publisher, messages, acks, parts.new_context())
+            await api.commit_buffered(publisher, messages, inputs, context)
 
     async def publisher(self) -> ExchangePublisher:
         """Returns the connection's publisher, which the first call opens. Raises RequestRefused."""
@@ -223,7 +230,8 @@ class Sender:
             done = _AllCopies(len(indexes), done)
         assert self._publisher is not None
         for routed_copy in routed:
-            self._publisher.add((routed_copy,), done)
+            listener = partial(_answer_member, routed_copy.route, done) if len(copies) > 1 else done
+            self._publisher.add((routed_copy,), listener)
         return self._schedule_all(schedules, done) if schedules else None
 
     async def _accept_in_turns(self, send: Send, copies: tuple[Copy, ...], per_turn: int) -> None:
@@ -307,6 +315,13 @@ class Sender:
 def _answer(listeners: list[SendListener], refusals: list[RequestRefused | None]) -> None:
     for done, refused in zip(listeners, refusals, strict=True):
         done(None if refused is None else error_of(refused))
+
+
+def _answer_member(route: Route, done: SendListener, failure: DestinationError | None) -> None:
+    """Says which member of a composite destination has refused a message that others may have."""
+    if failure is not None and failure.refusal is not None and is_by_queue(failure.refusal):
+        failure = error_of(naming_queue(failure.refusal, route.destinations[0]))
+    done(failure)
 
 
 def _copies_per_turn(message: Message) -> int:

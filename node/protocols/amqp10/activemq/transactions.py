@@ -78,11 +78,11 @@ class LocalTransaction:
         try:
             with ExitStack() as stack:
                 try:
-                    acks, afterwards = await enlist(self._settlements, stack)
+                    inputs, afterwards = await enlist(self._settlements, stack)
                 except RequestRefused as refused:
                     self._model.rollback(self.id)
                     raise DestinationError(Problem.ROLLED_BACK, refused.error.message) from None
-                await self._model.commit(self.id, acks)
+                await self._model.commit(self.id, inputs)
         except DestinationError:
             await self._end_retirements(is_committed=False)
             raise

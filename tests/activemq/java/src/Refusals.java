@@ -1,3 +1,5 @@
+import jakarta.jms.Session;
+import jakarta.jms.TransactionRolledBackException;
 import jakarta.jms.XAConnection;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
@@ -7,6 +9,20 @@ import org.apache.activemq.command.XATransactionId;
 /** Covers features of ActiveMQ that quorumq refuses. */
 final class Refusals {
   private Refusals() {}
+
+  @Scenario
+  static void aCommitFailsIfTheQueueOfItsOutputWasDeleted(Fixture f) throws Exception {
+    f.send(f.queue(), "job");
+    var connection = f.connect(1);
+    var session = connection.createSession(true, Session.SESSION_TRANSACTED);
+    Expect.receives(session.createConsumer(f.queue()), "job");
+    Fixture.send(session, f.queue("-out"), "result");
+    connection.destroyDestination(f.queue("-out"));
+    f.abandon(connection); // The broker closes it, so that the client drops its copy of the job.
+    var error = Expect.refused(TransactionRolledBackException.class, session::commit);
+    Expect.that(error.getMessage().contains("was deleted"), "a cause is given: " + error);
+    Expect.receives(f.session(2).createConsumer(f.queue()), "job");
+  }
 
   @Scenario
   static void xaIsRefused(Fixture f) throws Exception {
