@@ -1,4 +1,4 @@
-"""Publishes and acknowledges in AMQP transactions."""
+"""Publishes and acknowledges in AMQP transactions. Some outputs have no queue."""
 
 import asyncio
 from contextlib import suppress
@@ -70,7 +70,10 @@ async def _forward(world, random, channel, queue, name, subscribed_at):
         entry.acknowledge(handlings)
         channel.ack(got[-1].delivery_tag, multiple=True)
         _publish(world, random, channel, entry, random.choice(world.layout.routes))
-        if not await _end(world, random, channel, entry):
+        lacks_queue = random.random() < 0.25
+        if lacks_queue:
+            await _publish_to_missing_queue(world, random, channel)
+        if not await _end(world, random, channel, entry, lacks_queue=lacks_queue):
             break
     if channel.closed is None and not has_lost_its_messages(world, channel):
         await channel.close()
@@ -85,7 +88,19 @@ def _publish(world, random, channel, entry, route):
         channel.publish(route.key, one.value, exchange=route.exchange, properties=properties)
 
 
-async def _end(world, random, channel, entry):
+async def _publish_to_missing_queue(world, random, channel):
+    """The queue has never existed, or is deleted before the commit. Either must abort it."""
+    name = world.name("missing").replace("#", "-")
+    exchange = random.choice(["", "amq.direct", "amq.headers"])
+    is_deleted = not exchange and random.random() < 0.5
+    if is_deleted:
+        await channel.declare(name, {"x-expires": 5_000})  # A fault can prevent its deletion.
+    channel.publish(name, b"output", exchange=exchange, mandatory=exchange == "amq.headers")
+    if is_deleted:
+        await channel.call(m.QueueDelete(queue=name))
+
+
+async def _end(world, random, channel, entry, *, lacks_queue=False):
     """Returns whether the transaction has committed."""
     if random.random() < 0.15:
         entry.aborted()
@@ -99,12 +114,15 @@ async def _end(world, random, channel, entry):
             raise
         entry.aborted()
         world.facts["AMQP transaction aborted"] += 1
+        world.facts["AMQP transaction without its queue aborted"] += lacks_queue
         has_cause = any(one.route.may_refuse for one in entry.outputs) or any(
             world.ledger.was_redriven(one.queue) for one in entry.inputs
         )
-        if not has_cause:
+        if not (has_cause or lacks_queue):
             raise
         return False
     entry.committed()
+    if lacks_queue:
+        world.violations.append(("output without a queue", f"{entry} has consumed its inputs"))
     world.facts["AMQP transaction committed"] += 1
     return True

@@ -1,6 +1,7 @@
 """Mixes messages for many idle queues with messages for one, and checks each queue's log.
 
-Its own queues have no consumers, so they show exactly what was stored, and in which order.
+Its own queues have no consumers, so they show exactly what was stored, and in which order. One
+of them refuses large messages, which must then not be confirmed.
 """
 
 import asyncio
@@ -20,6 +21,8 @@ from tests.simulation.whole.ledger import now
 _EXCHANGE = "broadcasts"
 _EXPIRING = "broadcast-later"  # Its dead letters go to the exchange.
 _QUEUES = [f"audience{number}" for number in range(5)]
+_NARROW = _QUEUES[-1]
+_NARROW_BYTES_MAX = 1_024
 _ARRIVAL_S_MAX = 120
 
 
@@ -50,6 +53,7 @@ async def _declare(world):
     for name in _QUEUES:
         await routing.declare_queue(name, placement="shared")
         await routing.bind(_EXCHANGE, queue=name)
+    await world.client.admin.alter_topic(_NARROW, record_bytes_max=_NARROW_BYTES_MAX)
     world.facts["fan-out queues"] += len(_QUEUES)
 
 
@@ -84,6 +88,8 @@ async def _send_burst(world, random, channel, sent):
     for place in range(random.choice([2, 12])):
         key = random.choice(["", "", "", "", _EXPIRING, *_QUEUES[:3]])
         value = f"{name}{'-late' * (key == _EXPIRING)} {place:02}".encode()
+        if not key and random.random() < 0.1:
+            value = value.ljust(2 * _NARROW_BYTES_MAX, b".")
         queues = [key] if key in _QUEUES else _QUEUES
         for queue in queues:
             sent[queue][value] = False
@@ -94,7 +100,12 @@ async def _send_burst(world, random, channel, sent):
     for (value, queues), is_confirmed in zip(messages, answers, strict=True):
         for queue in queues:
             sent[queue][value] = is_confirmed
-        if not is_confirmed:
+        is_too_large = len(value) > _NARROW_BYTES_MAX
+        if is_too_large and is_confirmed:
+            world.violations.append(("refused copy", f"{value.rstrip(b'.')} was confirmed"))
+        elif is_too_large:
+            world.facts["fan-out: refused by one queue"] += 1
+        elif not is_confirmed:
             world.tolerate(f"basic.nack for {value}")
 
 
