@@ -36,6 +36,7 @@ _BATCH_OVERHEAD_BYTES = 2_000
 _RECORD_OVERHEAD_BYTES = 150
 _CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
 _PARSED_RECORDS_MAX = 20_000
+_TRACKED_CUTS_MAX = 64
 _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
 
 
@@ -113,6 +114,10 @@ class BatchCache:
             _, evicted = self._batches.popitem(last=False)
             self.size_bytes -= evicted.size_bytes
 
+    def discard(self, owner: object, base_offset: int) -> None:
+        if (batch := self._batches.pop((owner, base_offset), None)) is not None:
+            self.size_bytes -= batch.size_bytes
+
 
 class BatchReader:
     """Reads the batches of one partition.
@@ -126,6 +131,7 @@ class BatchReader:
         self.subjects = SubjectTrie()
         self._cache = cache
         self._owner = object()  # unlike `self`, this does not keep the replica alive in the cache
+        self._cut_batches: list[tuple[int, int]] = []  # the first and end offsets, oldest first
 
     def lookup(self, offset: int) -> RecordRow | None:
         """Returns the batch that holds the offset, or None if it was trimmed."""
@@ -172,7 +178,21 @@ class BatchReader:
             self._cache.grow(
                 batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
             )
+            self._discard_settled()
+            self._cut_batches.append((stored.base_offset, stored.next_offset))
         return batch.cutter.select(deltas)
+
+    def _discard_settled(self) -> None:
+        """Frees the cut batches that all queues have passed, which would otherwise fill the
+        cache while a backlog is consumed."""
+        cut = self._cut_batches
+        while cut:
+            base_offset, end = cut[0]
+            if all(queue.settled.floor >= end for queue in self.store.machine.queues):
+                self._cache.discard(self._owner, base_offset)
+            elif len(cut) < _TRACKED_CUTS_MAX:
+                return
+            del cut[0]
 
     def is_cut(self, stored: RecordRow) -> bool:
         """Returns whether `select` has the batch decompressed already."""
